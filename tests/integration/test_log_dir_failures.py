@@ -139,7 +139,7 @@ def test_idle_directory_failure_is_detected_and_fails_delayed_fetch(tmp_path: Pa
         assert time.monotonic() - start_time < DETECTION_TIMEOUT_S
         assert response.partitions[0].error_code == KAFKA_STORAGE_ERROR
         eventually(lambda: leaders(client, "t").count(-1) == len(affected_partitions))
-        assert open_files_in(jbod_broker, second) == []
+        eventually(lambda: open_files_in(jbod_broker, second) == [], what="the files to be closed")
         client.append(
             "t",
             batches.from_values("still"),

@@ -177,8 +177,9 @@ def test_second_process_fails_on_locked_directory(broker: BrokerProcess, broker_
     second: BrokerProcess = broker_factory(start=False)
     second.data_directory = broker.data_directory
     second.properties["log.dirs"] = str(broker.data_directory)
-    # The shared broker may remove the directories of other tests' deleted topics at any time.
-    names = {file.name for file in broker.data_directory.iterdir() if not file.name.endswith(("-delete", ".tmp"))}
+    # The shared broker may remove the directories of other tests' deleted topics, and its journal, at any time.
+    transient = ("-delete", ".tmp", ".journal")
+    names = {file.name for file in broker.data_directory.iterdir() if not file.name.endswith(transient)}
     second.launch()
     assert second.wait(timeout_s=15) != 0
     assert str(broker.data_directory) in second.log_text()

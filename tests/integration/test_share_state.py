@@ -10,7 +10,7 @@ from tests.support.clients import cli
 from tests.support.clients.raw_client import eventually
 from tests.support.clients.share_queue import ACCEPT, ShareQueue, ShareSessionClient
 from tests.support.clients.share_state import STATE_TOPIC, call_state_api, state_batches
-from tests.support.faults.disk import newest_file, partition_dir
+from tests.support.faults.disk import delete_journal, newest_file, partition_dir
 from tests.support.formats import batches
 
 PROPERTIES = {
@@ -76,8 +76,7 @@ def test_records_that_reuse_the_offsets_of_lost_ones_are_delivered(broker_factor
     for topic, acknowledged in {"start": (0, 5), "batches": (1, 5), "reset": (0, 5)}.items():
         consume(topic, acknowledged)
     broker.kill()
-    for path in broker.data_directory.glob("*.journal"):  # it would restore the records
-        path.unlink()
+    delete_journal(broker)
     lose_records("start", 1)
     lose_records("batches", 2)
     lose_records("rewound", 3)
@@ -88,6 +87,7 @@ def test_records_that_reuse_the_offsets_of_lost_ones_are_delivered(broker_factor
         for topic in ("start", "batches", "reset", "rewound"):
             client.append(topic, batches.from_values(*"abcdef"))
     broker.kill()  # a second power failure keeps the new records, and loses the repairs of the state
+    delete_journal(broker)
     shutil.rmtree(state_dir)
     saved_dir.rename(state_dir)
     broker.start()

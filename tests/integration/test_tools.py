@@ -118,6 +118,8 @@ def test_lines_with_keys_and_headers(bootstrap: str, topic: str, shared_broker: 
     result = produce(bootstrap, b"h:1,i:-\tk\tv\n-\tk\t-\n", "--topic", topic, *properties, *options)
     assert (result.returncode, result.stdout, result.stderr) == (0, b"", b"")
     with RawClient((shared_broker.host, shared_broker.port)) as client:
+        # With acks=1, the command can exit before the records are visible.
+        eventually(lambda: client.end_offset(topic, 0) + client.end_offset(topic, 1) == 2)
         found = [record for partition in (0, 1) for record in records(client, topic, partition)]
     assert [(record.key, record.value) for record in found] == [(b"k", b"v"), (b"k", None)]
     assert found[0].headers == (("h", b"1"), ("i", None))

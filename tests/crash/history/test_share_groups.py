@@ -23,6 +23,7 @@ from tests.support.checkers.history.share_checker import (
 )
 from tests.support.checkers.history.share_workload import PROPERTIES, TOPIC, ShareWorkload
 from tests.support.clients.share_state import STATE_TOPIC
+from tests.support.faults.disk import delete_journal
 from tests.support.runner.sweeps import sized
 
 KILL_COUNT = sized(5, full=10)
@@ -133,6 +134,7 @@ def test_lost_share_state_is_detected(broker_factory: BrokerFactory, rng: random
         workload.wait_for_progress()
         with workload.broker_outage():
             broker.kill()
+            delete_journal(broker)
             shutil.copytree(saved, broker.data_directory, dirs_exist_ok=True)
             for name in ("recovery-point-offset-checkpoint", "replication-offset-checkpoint"):
                 (broker.data_directory / name).unlink(missing_ok=True)  # or the broker would notice the loss

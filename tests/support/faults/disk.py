@@ -51,6 +51,12 @@ def active_base_offset(broker: BrokerProcess, topic: str, partition: int = 0) ->
     return int(newest_file(partition_dir(broker, topic, partition), ".log").stem)
 
 
+def delete_journal(broker: BrokerProcess) -> None:
+    """Delete a killed broker's journal, whose replay would undo the damage that a test does to a segment."""
+    for path in broker.data_directory.glob("*.journal"):
+        path.unlink()
+
+
 def replace_log(broker: BrokerProcess, topic: str, segments: Mapping[int, bytes]) -> None:
     """Replace a stopped broker's segments with {base offset: batches}, forcing an index rebuild."""
     directory = partition_dir(broker, topic)
