@@ -797,7 +797,6 @@ class PartitionLog:
         self._state.recopy_from_offset = None
         self._state.may_have_been_compacted = True  # the cleaner checkpoint was in the source directory
         self._state.is_dir_dirty = self._state.is_parent_dir_dirty = True  # the directory has been renamed
-        self._state.synced_at_load_offset = 0  # the log may have been truncated since
 
     def mark_for_recopy_from(self, offset: int) -> None:
         """Record that a future log may differ from its source from `offset` on, so that `LogCopier` copies it again.

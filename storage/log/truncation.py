@@ -83,6 +83,7 @@ def truncate_to(state: LogState, offset: int) -> bool:
 def _record_truncation(state: LogState, flushed_offset: int) -> None:
     write_flushed_offset(state.fs, state.path, FlushedOffset(flushed_offset, is_truncated=True))
     state.recorded_flush_offset = flushed_offset
+    state.synced_at_load_offset = 0
 
 
 def advance_log_start(state: LogState, offset: int) -> bool:

@@ -38,13 +38,13 @@ def start(fs, clock, rng, tmp_path):
     """Return a function that kills the previous manager and starts a new one over directories a, b and c."""
     started = []
 
-    def start(*, names: str = "abc") -> LogManager:
+    def start(*, names: str = "abc", config: LogConfig = CONFIG) -> LogManager:
         for manager in started:
             manager.close(clean=False)
         manager = LogManager(fs, clock, rng, [str(tmp_path / name) for name in names])
         started.append(manager)
         manager.open_dirs(1)
-        manager.load_all(lambda tp: CONFIG)
+        manager.load_all(lambda tp: config)
         return manager
 
     yield start
@@ -138,6 +138,22 @@ def test_lone_future_log_in_assigned_directory_is_promoted(manager_with_move, st
     append(manager.logs[TP])
     manager.close()
     assert start().logs[TP].log_end_offset == 10
+
+
+@pytest.mark.parametrize("is_truncated", [False, True])
+def test_records_synced_by_loading_stay_durable_after_promotion(manager_with_move, start, is_truncated):
+    """Otherwise the high watermark would move back until the next flush."""
+    future_log = manager_with_move.future_logs[TP].log
+    append(future_log)
+    manager_with_move.retire_current_log(TP)
+    manager = start(config=LogConfig(journal_enable=True))
+    log = manager.future_logs[TP].log
+    assert log.recovery_point < log.log_end_offset
+    if is_truncated:
+        log.truncate_to(log.log_end_offset - 1)
+        append(log)
+    reconcile(manager, assigned_dir=1)
+    assert manager.logs[TP].durability.synced_offset == (log.recovery_point if is_truncated else log.log_end_offset)
 
 
 def test_promotion_is_synced_by_next_purge(manager_with_move, start, clock):
