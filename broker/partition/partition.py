@@ -652,7 +652,12 @@ class Partition:
 
 async def wait_until_visible(partitions: Iterable[Partition | None]) -> None:
     """Wait briefly for the journal, so that a client sees what it has written with acks=1, as on one Kafka node."""
-    pending = {p: p.unawaited_end_offset for p in partitions if p and p.log.high_watermark < p.unawaited_end_offset}
+    await wait_for_high_watermarks({each: each.unawaited_end_offset for each in partitions if each})
+
+
+async def wait_for_high_watermarks(end_offsets: dict[Partition, int]) -> None:
+    """Wait briefly for the writes and syncs that keep high watermarks below `end_offsets`."""
+    pending = {each: offset for each, offset in end_offsets.items() if each.log.high_watermark < offset}
     if pending:
         with suppress(TimeoutError, PartitionError):  # the current high watermark is a valid result too
             async with timeout(MAX_VISIBILITY_WAIT_S):

@@ -12,17 +12,18 @@ from tests.support.brokers.log_dirs import create_in, log_dirs, move, wait_until
 from tests.support.brokers.process import BrokerProcess
 from tests.support.clients.admin import delete_records
 from tests.support.clients.offsets import commit, fetch_committed
-from tests.support.clients.raw_client import eventually
+from tests.support.clients.raw_client import eventually, produce_values
 from tests.support.clients.schema_ids import register_schema
 from tests.support.clients.share_queue import ACCEPT, ShareQueue
 from tests.support.clients.transactional_producer import RawProducer, fetch_markers
 from tests.support.faults.disk import fetch_record_values, newest_file, partition_dir
 from tests.support.faults.injected_disk import InjectedDisk
-from tests.support.formats.batches import from_values
+from tests.support.formats.batches import Record, build, from_values
 
 pytestmark = pytest.mark.linux
 
 SILENCE_S = 0.15
+MAX_TIMESTAMP = -3
 PROPERTIES = {
     "offsets.topic.num.partitions": "1",
     "transaction.state.log.num.partitions": "1",
@@ -94,6 +95,21 @@ def test_the_end_offset_includes_records_acknowledged_with_acks_1(node, unique, 
 
     node.create_topic(unique)
     assert node.assert_waits(append_and_find_end) == 2
+
+
+def test_the_max_timestamp_is_found_while_its_record_awaits_the_sync(node, unique):
+    node.create_topic(unique)
+    timestamp = node.client.list_offset(unique, MAX_TIMESTAMP, version=7).timestamp + 1
+    segment = newest_file(node.disk.path / f"{unique}-0", ".log")
+    size = segment.stat().st_size
+
+    def append_and_look_up() -> int:
+        producer.send("produce", 9, **produce_values(unique, {0: build([Record(b"second", timestamp=timestamp)])}))
+        eventually(lambda: segment.stat().st_size > size)
+        return node.client.list_offset(unique, MAX_TIMESTAMP, version=7).offset
+
+    with node.broker.connect() as producer:
+        assert node.assert_waits(append_and_look_up) == 1
 
 
 def test_a_topic_that_opts_out_does_not_wait(node, unique):

@@ -28,7 +28,7 @@ from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.fetch.timestamps import MAX_CONCURRENT_REMOTE_SEARCHES, TimestampSearcher, needs_remote_search
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.partition.partition import Partition, wait_until_visible
+from odradek.broker.partition.partition import Partition, wait_for_high_watermarks, wait_until_visible
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.slicing import sliced
@@ -214,6 +214,9 @@ class ListOffsetsApi:
             try:
                 if entry.timestamp == MAX_TIMESTAMP:
                     result = await self._searcher.find_max_timestamp(partition, deadline, tenant)
+                    if result is not None:  # in a busy partition, the latest record is rarely durable yet
+                        await wait_for_high_watermarks({partition: result.offset + 1})
+                        max_offset = _get_max_offset(partition, request)
                 else:
                     result = await self._searcher.find_by_timestamp(
                         partition, entry.timestamp, max_offset, deadline, tenant
