@@ -24,7 +24,7 @@ from odradek.broker.background.cleaner.log_cleaner import LogCleaner
 from odradek.broker.background.dir_monitor import LogDirMonitor
 from odradek.broker.background.retention import RetentionManager
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.partition import Partition, wait_for_high_watermarks
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.slicing import iter_snapshot, sliced
@@ -413,6 +413,9 @@ class DiskBudgetManager:
         return any([await self._retention.delete_old_segments(each) async for each in sliced(usage.partitions)])
 
     async def _delete_planned(self, usage: DirUsage) -> bool:
+        # A segment that awaits its sync cannot be deleted, so the plan would select newer records or none.
+        journaled = (each for each in usage.partitions if each.log.config.journal_enable)
+        await wait_for_high_watermarks({each: each.log.log_end_offset for each in journaled})
         planned = await self.plan(usage)
         await _wait_for_consumers(planned)
         plan = iter(planned.items())

@@ -14,7 +14,7 @@ from contextlib import suppress
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.background.retention import RetentionManager
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.partition import Partition, wait_for_high_watermarks
 from odradek.broker.runtime.batching import CoalescingJob
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.slicing import sliced
@@ -106,7 +106,7 @@ class StrictRetention:
         """See `StrictRetentionService`."""
         log = partition.log
         self.reschedule(partition)
-        offset = find_start_by_size(log)
+        offset = find_start_by_size(log, log.consumable_end_offset)
         if log.config.is_cache:  # the offset must be committed first
             if offset > log.log_start_offset:
                 self._schedule(partition.tp, 0)
@@ -117,6 +117,11 @@ class StrictRetention:
                 self._tasks.spawn("deletion", self._delete(partition))
             elif log.size_bytes - sum(segment.size for segment in log.log_segments(offset)) > MAX_BACKLOG_BYTES:
                 partition.admission.pause_for_retention()
+        if log.config.journal_enable and not self._is_closed:
+            required_offset = find_start_by_size(log, log.log_end_offset)
+            if partition.acknowledgement.is_pending(required_offset):
+                partition.admission.pause_for_retention()
+                self._tasks.spawn("sync", _resume_when_durable(partition, required_offset))
 
     def _schedule(self, tp: TopicPartition, due_ms: int) -> None:
         if due_ms < self._due_ms.get(tp, LONG_MAX):
@@ -219,3 +224,11 @@ class StrictRetention:
         finally:
             self._deleting.remove(partition)
             partition.admission.resume_after_retention()
+
+
+async def _resume_when_durable(partition: Partition, end_offset: int) -> None:
+    """Retention stops at the high watermark, so producers with acks=1 must not get further ahead of the disk."""
+    try:
+        await wait_for_high_watermarks({partition: end_offset})
+    finally:
+        partition.admission.resume_after_retention()

@@ -41,8 +41,8 @@ class StrictDecision(NamedTuple):
     obstacle: Obstacle | None = None
 
 
-def find_start_by_size(log: PartitionLog) -> int:
-    """Return the log start offset that retention.bytes requires of the sealed segments, without I/O."""
+def find_start_by_size(log: PartitionLog, max_offset: int) -> int:
+    """Return the start offset that retention.bytes requires of the sealed segments up to `max_offset`, without I/O."""
     state, limits = log._state, get_retention_limits(log.config)
     if limits.retention_bytes is None:
         return log.log_start_offset
@@ -51,7 +51,7 @@ def find_start_by_size(log: PartitionLog) -> int:
     later_bytes = sum(segment.size for segment in segments)
     for segment, successor in pairwise(segments):
         later_bytes -= segment.size
-        if not limits.is_excess(later_bytes) or successor.base_offset > state.consumable_end_offset:
+        if not limits.is_excess(later_bytes) or successor.base_offset > max_offset:
             break
         start_offset = successor.base_offset
     return start_offset

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import create_autospec
+from unittest.mock import Mock, create_autospec
 
 import pytest
 
@@ -90,6 +90,19 @@ async def test_topic_that_cannot_roll_does_not_exhaust_the_budget(harness: Harne
     harness.host.configure("oldest", replace(oldest.log.config, segment_index_bytes=4))
     await harness.start()
     assert other.log.log_start_offset > 0 and not harness.log_dir.disk.is_out_of_space
+
+
+async def test_records_that_await_their_sync_are_not_protected(harness: Harness) -> None:
+    journal = Mock()
+    harness.host.disk.get_journal = lambda disk: journal
+    harness.host.disk.request_flush = Mock()
+    oldest = harness.create("oldest", 20)
+    assert oldest.log.high_watermark == 0
+    harness.host.disk.get_journal = lambda disk: None
+    newest = harness.create("newest", 14)
+    journal.request_commit = lambda: asyncio.get_running_loop().call_soon(oldest.acknowledgement.on_flushed, 20)
+    await harness.start()
+    assert oldest.log.log_start_offset > 0 and newest.log.log_start_offset == 0
 
 
 async def test_large_dynamic_message_size_prevents_neither_startup_nor_deletion(harness: Harness) -> None:

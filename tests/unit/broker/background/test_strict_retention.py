@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -97,6 +98,18 @@ async def test_producers_wait_for_deletions_which_free_a_low_volume(
     await asyncio.wait_for(harness.partition.admission.wait_for_append_capacity(), 60)
     assert harness.log.segment_count == 2
     assert any(entry.name.endswith(".deleted") for entry in harness.log.fs.list_dir(harness.log.path)) != is_low
+
+
+async def test_producers_wait_for_a_sync_that_delays_deletion(harness: Harness) -> None:
+    harness.host.disk.get_journal = Mock()  # a journal that never commits
+    harness.create(retention_bytes=MIB, journal_enable=True)
+    admission = harness.partition.admission
+    for _ in range(2):
+        await asyncio.wait_for(admission.wait_for_append_capacity(), 60)
+        while admission.has_append_capacity:  # no sync completes meanwhile
+            harness.write(20_000)
+            assert sum(each.size for each in harness.log.log_segments(harness.log.log_start_offset)) < 1.3 * MIB
+    assert harness.log.log_start_offset
 
 
 async def test_out_of_order_record_expires_with_the_newest_one_before_it(harness: Harness) -> None:
