@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from operator import itemgetter
 from typing import NamedTuple
 
 from odradek.broker.coordinator.group import records as group_records
@@ -22,6 +23,7 @@ from odradek.broker.coordinator.transaction.state import (
     TransactionState,
 )
 from odradek.protocol.errors import ProtocolError
+from odradek.protocol.records.batch import NO_PRODUCER_ID
 from odradek.protocol.records.view import read_int64
 from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.log.partition_log import PartitionLog
@@ -65,22 +67,44 @@ def describe_log(log: PartitionLog) -> SurvivingLog | None:
 
 
 class StoredOffsets:
-    """Replays only the offsets in a partition of `__consumer_offsets`."""
+    """Replays only the offsets in a partition of `__consumer_offsets`.
+
+    An active segment can hold millions of commits, so a plain commit is decoded only if no later one replaces it.
+    """
 
     def __init__(self) -> None:
-        self.offsets = OffsetMetadataManager()
+        self._offsets = OffsetMetadataManager()
+        self._undecoded: dict[bytes, tuple[int, CoordinatorRecord]] = {}
+
+    def decode(self) -> OffsetMetadataManager:
+        """Return the result of the records so far. Raises ProtocolError if one cannot be decoded."""
+        self._apply_undecoded()
+        return self._offsets
 
     def replay(self, record: CoordinatorRecord, *, offset: int, producer_id: int) -> None:
         """See `Replayable`."""
+        if producer_id < 0 and record.value is not None:
+            self._undecoded[record.key] = offset, record
+        else:
+            self._apply_undecoded()
+            self._apply(record, offset, producer_id)
+
+    def _apply_undecoded(self) -> None:
+        if self._undecoded:
+            for offset, record in sorted(self._undecoded.values(), key=itemgetter(0)):  # a key has two encodings
+                self._apply(record, offset, NO_PRODUCER_ID)
+            self._undecoded.clear()
+
+    def _apply(self, record: CoordinatorRecord, offset: int, producer_id: int) -> None:
         if 0 <= group_records.parse_type_or_version(record.key) <= group_records.OFFSET_TYPE:
             committed = None
             if record.value is not None:
                 committed = group_records.parse_offset_value(record.value, record_offset=offset, headers=record.headers)
-            self.offsets.replay(group_records.parse_offset_key(record.key), committed, producer_id)
+            self._offsets.replay(group_records.parse_offset_key(record.key), committed, producer_id)
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """See `Replayable`."""
-        self.offsets.replay_end_transaction(producer_id, is_commit=is_commit)
+        self.decode().replay_end_transaction(producer_id, is_commit=is_commit)
 
 
 class TransactionHistory:

@@ -44,6 +44,8 @@ from odradek.storage.types import AppendOrigin, TopicPartition
 
 SYNC_TIMEOUT_S = 60
 DISK_CHECK_INTERVAL_S = 0.1
+LARGE_LOG_BYTES = 8 * 1024 * 1024
+"""Reading a larger log delays startup noticeably, so it is logged."""
 
 logger = logging.getLogger(__name__)
 
@@ -86,6 +88,8 @@ class ConsistencyRepair:
                     pass
 
         partition.ensure_leader()
+        if partition.log.size_bytes > LARGE_LOG_BYTES:
+            logger.info("checking coordinator records partition=%s bytes=%d", tp, partition.log.size_bytes)
         await _sync(partition)  # a killed startup may have left its repairs in the page cache
         await unless_stalled(scan, partition.log.disk)
         if partition.log.damaged_ranges() or partition.log.high_watermark < partition.log.log_end_offset:
@@ -108,7 +112,7 @@ class ConsistencyRepair:
         """Rewrite the offsets beyond the log end. A pending offset stays in its transaction, which may still abort."""
         await self._replay(tp, stored := StoredOffsets())
         partition, rewritten = self._partitions.get(*tp), set[OffsetKey]()
-        async for key, committed, producer_id in sliced(stored.offsets.list_effective()):
+        async for key, committed, producer_id in sliced(stored.decode().list_effective()):
             log = self._logs.get(TopicPartition(key.topic, key.partition))
             if log is not None and log.ends_before(committed):
                 logger.warning(

@@ -35,7 +35,11 @@ def check_consistency(
     logs = {tp: log for tp, each in current.items() if (log := results[each.directory].surviving)}
     for tp in logs:
         if tp.topic == CONSUMER_OFFSETS_TOPIC and _replay(fs, current[tp], stored := StoredOffsets()):
-            for key, committed, _ in stored.offsets.list_effective():
+            try:
+                offsets = stored.decode()
+            except ProtocolError:  # the other checks report it
+                continue
+            for key, committed, _ in offsets.list_effective():
                 consumed = TopicPartition(key.topic, key.partition)
                 if (log := logs.get(consumed)) and log.ends_before(committed):
                     text = f"group {key.group_id!r} has offset {committed.offset}, but the log ends at {log.end_offset}"

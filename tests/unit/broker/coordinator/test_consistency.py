@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import struct
+from itertools import product
 from unittest import mock
 
 import pytest
 
-from odradek.broker.coordinator.consistency import OpenTransaction, TransactionHistory, describe_log
+from odradek.broker.coordinator.consistency import OpenTransaction, StoredOffsets, TransactionHistory, describe_log
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.transaction.records import transaction_record
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
 from odradek.config.views import LogConfig
@@ -34,3 +37,20 @@ def test_compaction_never_turns_a_commit_into_an_abort(
 def test_mirrored_logs_are_excluded(mirror_name: str) -> None:
     log = mock.MagicMock(config=LogConfig(mirror_name=mirror_name), damaged_ranges=list)
     assert (describe_log(log) is None) == bool(mirror_name)
+
+
+def test_deferred_decoding_of_offsets_does_not_change_the_result() -> None:
+    for steps in product(["plain", "old key", "tombstone", "pending", "commit", "abort"], repeat=4):
+        eager, deferred = StoredOffsets(), StoredOffsets()
+        for (offset, step), stored in product(enumerate(steps), (eager, deferred)):
+            key = struct.pack(">hhchci", step != "old key", 1, b"g", 1, b"t", 0)
+            record = CoordinatorRecord(
+                key, None if step == "tombstone" else struct.pack(">hqihq", 3, offset, 0, 0, 0), None, b""
+            )
+            if step in ("commit", "abort"):
+                stored.replay_end_transaction(7, is_commit=step == "commit")
+            else:
+                stored.replay(record, offset=offset, producer_id=7 if step == "pending" else -1)
+            eager.decode()
+        results = [[(each.offset, id_) for _, each, id_ in s.decode().list_effective()] for s in (eager, deferred)]
+        assert results[0] == results[1], steps
