@@ -1,7 +1,8 @@
 """Loads all logs at startup and closes them at shutdown, in parallel and with progress reports.
 
-All directories are processed concurrently with `num.recovery.threads.per.data.dir` threads each. Closing is I/O-bound
-and may use more threads. A dynamic change of the thread count applies the next time logs are loaded or closed.
+All directories are processed concurrently with `num.recovery.threads.per.data.dir` threads each. Closing logs and
+syncing replayed logs are I/O-bound and may use more threads. A dynamic change of the thread count applies the next time
+logs are loaded or closed.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from odradek.storage.dirs.manager import LogConfigProvider, LogManager
 from odradek.storage.errors import StorageFailure
 
 PROGRESS_INTERVAL_MS = 5_000
-MIN_CLOSE_THREADS = 8
-"""Minimum threads per directory for closing logs.
+MIN_SYNC_THREADS = 8
+"""Minimum threads per directory for closing logs, and for syncing them after a journal's replay.
 
 File systems batch concurrent fsyncs, so thousands of partitions close several times faster than with two threads.
 """
@@ -103,7 +104,10 @@ class LogRecoveryManager:
             loader.stop()
 
     async def _load_dir(self, loader: LogDirLoader) -> None:
-        await self._run(loader, [loader.replay_journal])
+        replay, sync_thread_count = loader.log_dir.journal_replay, max(self.thread_count, MIN_SYNC_THREADS)
+        await self._run(loader, [partial(loader.replay_journal, only_restores=True)])
+        await self._run(loader, [replay.sync_logs] * min(sync_thread_count, len(replay.unsynced_logs)))
+        await self._run(loader, [replay.finish])
         workers = [loader.add_worker() for _ in range(self.thread_count)]
         path = loader.log_dir.path
         await self._run(loader, [partial(loader.run_worker, worker) for worker in workers[: loader.log_count]])
@@ -132,7 +136,7 @@ class LogRecoveryManager:
             await unless_stalled(partial(self._close_dir, closer), closer.log_dir.disk)
 
     async def _close_dir(self, closer: LogDirCloser) -> None:
-        thread_count = min(max(self.thread_count, MIN_CLOSE_THREADS), closer.log_count)
+        thread_count = min(max(self.thread_count, MIN_SYNC_THREADS), closer.log_count)
         await self._executors.run_parallel(closer.log_dir.disk, [closer.run_worker] * thread_count)
         try:
             write_checkpoints = self._logs.plan_final_checkpoints(closer)
@@ -144,6 +148,8 @@ class LogRecoveryManager:
 def _format_progress(loader: LogDirLoader, elapsed_seconds: float) -> str:
     scanned_bytes, total_bytes = loader.scanned_bytes, loader.bytes_to_scan
     text = f"dir={loader.log_dir.path} remaining_logs={loader.remaining_log_count} total_logs={loader.log_count}"
+    if unsynced_count := len(loader.log_dir.journal_replay.unsynced_logs):
+        return f"{text} replayed_logs_to_sync={unsynced_count}"
     if total_bytes:
         fraction_done = scanned_bytes / total_bytes
         text += (

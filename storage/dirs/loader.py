@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 import os.path
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from odradek.config.views import LogConfig
@@ -146,6 +146,7 @@ class LogDirLoader:
         self.cleaner_offsets: Mapping[TopicPartition, int] = {}
         self.missing_logs = MissingLogs(fs, log_dir.path, (), {})
         self._non_regular_files: list[str] = []  # names from _REPLACEABLE_FILES
+        self._synced_paths: Container[str] = ()  # set by replay_journal
         # Set by LogManager if a checkpointed recovery point exceeds the end offset of its log.
         self.has_stale_recovery_points = False
         # Updated by run_worker.
@@ -209,8 +210,12 @@ class LogDirLoader:
             self.failure = to_storage_failure("load", error, self.log_dir.path)
             self.is_stopped = True
 
-    def replay_journal(self) -> None:
-        """Replay the journal, even if it is now disabled. Blocks and fails like `mark_in_use`."""
+    def replay_journal(self, *, only_restores: bool = False) -> None:
+        """Replay the journal, even if it is now disabled. Blocks and fails like `mark_in_use`.
+
+        Args:
+            only_restores: Whether the caller runs `JournalReplay.sync_logs` and `finish` before it loads any log.
+        """
         if self.failure is not None:
             return
         targets = (
@@ -218,9 +223,15 @@ class LogDirLoader:
             for log in self.logs_to_load
             if not log.is_future
         )
+        replay = self.log_dir.journal_replay
+        run = replay.restore if only_restores else replay.run
         try:
-            self.log_dir.journal_replay.run(targets, had_clean_shutdown=self.had_clean_shutdown)
-        except OSError as error:
+            run(targets, had_clean_shutdown=self.had_clean_shutdown)
+            if self.bytes_to_scan or replay.replayed_paths:
+                self.log_dir.sync()  # once for all logs
+                self._synced_paths = {self.log_dir.path, *replay.replayed_paths}
+                replay.replayed_paths.clear()
+        except (StorageFailure, OSError) as error:
             self.failure = to_storage_failure("replay the journal of", error, self.log_dir.path)
             self.is_stopped = True
 
@@ -299,6 +310,7 @@ class LogDirLoader:
             is_recovery_point_lost=RECOVERY_POINT_CHECKPOINT in self.log_dir.unreadable_checkpoints,
             # The checkpoint of a future log is still in the directory of its source.
             cleaner_offset=self.cleaner_offsets.get(tp, 0 if is_future else None),
+            synced_paths=self._synced_paths,
         )
 
     def run_worker(self, progress: LoadProgress) -> None:
@@ -347,7 +359,7 @@ class LogDirLoader:
     def _retry_replay(self, tp: TopicPartition) -> None:
         replay = self.log_dir.journal_replay
         if tp in self.log_dir.offline_logs:  # startup has ended, so no other thread is loading
-            replay.run(replay.postponed.values())
+            replay.run(self.log_dir.list_postponed_replays())
         if tp in replay.postponed:
             raise NoSpaceForRecovery("no space to replay the journal")
 
@@ -362,7 +374,7 @@ class LogDirLoader:
 
     def drop_log_references(self) -> None:
         """Drop the references to the loaded logs, keeping the statistics."""
-        self.logs_to_load = ()
+        self.logs_to_load = self._synced_paths = ()
 
     def first_failure(self) -> StorageError | None:
         """Return the error that stopped loading, or None."""
@@ -473,6 +485,7 @@ class LogFactory:
             high_watermark=parameters.high_watermark,
             cleaner_offset=parameters.cleaner_offset,
             clean=parameters.had_clean_shutdown,
+            synced_paths=parameters.synced_paths,
             producer_id_expiration_ms=self.producer_id_expiration_ms,
             progress=progress,
         )

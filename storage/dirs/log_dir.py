@@ -34,7 +34,7 @@ from odradek.storage.env.disk_fs import DiskFileSystem, find_disk
 from odradek.storage.env.fs import DirHandle, DirLock, DiskSpace, FileSystem
 from odradek.storage.errors import CorruptCheckpoint, DirLocked, DiskFull, StorageFailure
 from odradek.storage.journal.files import delete_journal
-from odradek.storage.journal.replay import JournalReplay
+from odradek.storage.journal.replay import JournalReplay, ReplayTarget
 from odradek.storage.segment.names import (
     CLUSTER_CACHE_FILE,
     HIGH_WATERMARK_CHECKPOINT,
@@ -334,6 +334,10 @@ class LogDir:
             log_kind: The value that was passed to `begin_loading`.
         """
         self._unloaded_log_kinds.discard(log_kind)
+
+    def list_postponed_replays(self) -> list[ReplayTarget]:
+        """Return the logs whose replay waits for disk space, except those of deleted topics. Thread-safe."""
+        return [target for tp, target in self.journal_replay.postponed.items() if tp in self.offline_logs]
 
     # --- checkpoints ---
 

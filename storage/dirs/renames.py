@@ -54,6 +54,8 @@ class LogPurge(NamedTuple):
     needs_sync: bool
     postponed_renames: list[tuple[LogDir, str, str]]
     """Shared with the queue, because the thread of an isolated disk adds entries."""
+    removes_journal: bool
+    """Whether only deleted logs still wait for the journal's replay."""
 
     def run(self) -> PurgeResult:
         """Remove the logs. Blocking; may run in any thread, but not concurrently for the same directory."""
@@ -79,6 +81,11 @@ class LogPurge(NamedTuple):
                     remove_log_files(self.fs, path)
             except OSError as error:
                 failures[path] = to_storage_failure("remove", error, path)
+        try:
+            if self.removes_journal and self.log_dir.is_online and not failures:
+                self.log_dir.journal_replay.remove_journal()
+        except StorageFailure as failure:
+            return PurgeResult(False, [], failure)
         return PurgeResult(True, list(failures), next(iter(failures.values()), None))
 
     def _remove_checkpoint_entries(self) -> bool:
@@ -175,7 +182,8 @@ class LogDeletionQueue:
         needs_sync = log_dir in self._unsynced_dirs
         self._unsynced_dirs.discard(log_dir)
         has_log = partial(self._registry.has_log_in, log_dir)
-        return LogPurge(self._fs, log_dir, has_log, paths, needs_sync, self._postponed_renames)
+        removes_journal = bool(log_dir.journal_replay.postponed) and not log_dir.list_postponed_replays()
+        return LogPurge(self._fs, log_dir, has_log, paths, needs_sync, self._postponed_renames, removes_journal)
 
     def finish_purge(self, purge: LogPurge, result: PurgeResult) -> None:
         """Queue the work that a purge has not completed again.

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import os.path
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -26,13 +27,17 @@ from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs
 from odradek.storage.checkpoints.flush_state import create_roll_marker, parse_roll_markers
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata
 from odradek.storage.env.fs import File, FileSystem
-from odradek.storage.errors import CorruptCheckpoint, DiskFull
-from odradek.storage.journal.files import JournalEntry, JournalReader, delete_journal, list_journal_files
+from odradek.storage.errors import CorruptCheckpoint, DiskFull, StorageFailure
+from odradek.storage.journal.files import JournalEntry, JournalReader, list_journal_files
 from odradek.storage.segment.names import LEADER_EPOCH_CHECKPOINT, LOG_SUFFIX, parse_segment_file, segment_file_name
 from odradek.storage.types import TopicPartition
 
 KEPT_SUFFIX = ".kept"
 """Marks a journal file that may hold the only copy of some records, but is not replayed again."""
+KEPT_ADVICE = (
+    "records from the last minute before a power failure may be missing, but a killed process loses none; "
+    "send any missing records again, and then move the file out of the log directory"
+)
 MAX_BUFFERED_BYTES = 8 * 1024 * 1024
 
 logger = logging.getLogger(__name__)
@@ -49,11 +54,13 @@ class ReplayTarget:
 
 
 class JournalReplay:
-    """The replay of one log directory's journal. The methods block, and may raise OSError.
+    """The replay of one log directory's journal. The methods block, and may raise OSError or StorageFailure.
 
     Attributes:
         postponed: The logs whose replay has found the disk full. The journal must not change until none is left.
         problem: Why the journal may hold records that were not restored, or an empty string.
+        unsynced_logs: For each log that waits for `sync_logs`, its directory and its segment files.
+        replayed_paths: The directories and segment files that `sync_logs` covers.
     """
 
     def __init__(self, fs: FileSystem, directory: str) -> None:
@@ -62,36 +69,83 @@ class JournalReplay:
         self.postponed: dict[TopicPartition, ReplayTarget] = {}
         self.problem = ""
         self.restored_bytes = 0
+        self.unsynced_logs: deque[tuple[str, list[str]]] = deque()
+        self.replayed_paths: set[str] = set()
+        self._paths: list[str] = []
+        self._incomplete: dict[TopicPartition, ReplayTarget] = {}
 
     def run(self, targets: Iterable[ReplayTarget], *, had_clean_shutdown: bool = False) -> None:
-        """Restore and sync the entries of `targets`, and then remove the journal unless a log is postponed."""
-        paths = list_journal_files(self._fs, self._directory)
-        if not paths:
-            return
-        replays = []
-        if had_clean_shutdown:  # our own clean shutdown deletes the journal
-            self.problem = "another broker has used the directory since the journal was written"
-        else:
-            logger.info("replaying journal dir=%s files=%d", self._directory, len(paths))
-            replays = self._replay(JournalReader(self._fs, paths), targets)
-            logger.info("journal replayed dir=%s restored_bytes=%d", self._directory, self.restored_bytes)
-        postponed = {replay.target.tp: replay.target for replay in replays if replay.is_disk_full}
-        if not postponed:
-            self._remove_journal(paths)
-        self.postponed = postponed  # last, because a running broker then starts a new journal
+        """Run all three steps in the calling thread."""
+        self.restore(targets, had_clean_shutdown=had_clean_shutdown)
+        self.sync_logs()
+        self.finish()
 
-    def _replay(self, reader: JournalReader, targets: Iterable[ReplayTarget]) -> list[_LogReplay]:
+    def restore(self, targets: Iterable[ReplayTarget], *, had_clean_shutdown: bool = False) -> None:
+        """Write the missing entries of `targets` to their segments.
+
+        Args:
+            had_clean_shutdown: Shows that another broker has used the directory, because our own clean shutdown deletes
+                the journal. The entries are then only compared with the segments.
+        """
+        self._paths, self._incomplete = list_journal_files(self._fs, self._directory), {}
+        if self._paths:
+            logger.info("replaying journal dir=%s files=%d", self._directory, len(self._paths))
+            self._replay(JournalReader(self._fs, self._paths), targets, is_read_only=had_clean_shutdown)
+
+    def sync_logs(self) -> None:
+        """Sync even the segments that were complete, because a killed process leaves them in the page cache.
+
+        May run in several threads concurrently. Raises only StorageFailure, after which `finish` must not be called.
+        """
+        while True:
+            try:
+                directory, paths = self.unsynced_logs.popleft()
+            except IndexError:
+                return
+            try:
+                for path in paths:
+                    with closing(self._fs.open(path)) as file:
+                        file.sync()
+                self._fs.sync_dir(directory)
+            except OSError as error:
+                self.unsynced_logs.clear()
+                raise StorageFailure(f"cannot sync the replayed log {directory}: {error}", directory) from error
+
+    def finish(self) -> None:
+        """Remove the journal unless a log is postponed. Raises only StorageFailure."""
+        if self._paths:
+            logger.info("journal replayed dir=%s restored_bytes=%d", self._directory, self.restored_bytes)
+        if self._incomplete:
+            self.postponed = self._incomplete
+        else:
+            self.remove_journal()
+
+    def remove_journal(self) -> None:
+        """Delete the replayed files, or rename them if there is a problem. Raises only StorageFailure."""
+        try:
+            for path in filter(self._fs.exists, self._paths):  # an earlier attempt may have found the disk full
+                if self.problem:
+                    self._fs.rename(path, kept := path + KEPT_SUFFIX)
+                    logger.error("keeping a journal; %s path=%s reason=%s", KEPT_ADVICE, kept, self.problem)
+                else:
+                    self._fs.unlink(path)
+                self._fs.sync_dir(self._directory)
+        except OSError as error:
+            raise StorageFailure(f"cannot remove the replayed journal: {error}", self._directory) from error
+        self.postponed = {}  # last, because a running broker then starts a new journal
+
+    def _replay(self, reader: JournalReader, targets: Iterable[ReplayTarget], *, is_read_only: bool) -> None:
         by_id: dict[tuple[bytes | None, int], _LogReplay] = {}
         for target in targets:
             topic_id = None
             with suppress(CorruptCheckpoint):
                 topic_id = read_partition_metadata(self._fs, target.path)
             if topic_id is not None or target.recovery_point:  # a new log may have no topic ID yet
-                by_id[topic_id, target.tp.partition] = _LogReplay(self._fs, target)
+                by_id[topic_id, target.tp.partition] = _LogReplay(self._fs, target, is_read_only=is_read_only)
         buffered_bytes = 0
         for entry in reader:
             replay = by_id.get((entry.topic_id, entry.partition))
-            if replay is not None and entry.start_offset >= replay.target.recovery_point:
+            if replay is not None and (is_read_only or entry.start_offset >= replay.target.recovery_point):
                 replay.add(entry)
                 buffered_bytes += len(entry.data)
             elif replay is None and (unidentified := by_id.get((None, entry.partition))):
@@ -101,37 +155,31 @@ class JournalReplay:
                 for replay in by_id.values():
                     replay.apply_buffered()
         for replay in by_id.values():
-            replay.finish()
+            replay.apply_buffered()
+            if replay.unsynced_paths:
+                self.unsynced_logs.append((replay.target.path, sorted(replay.unsynced_paths)))
+                self.replayed_paths.update(replay.unsynced_paths, [replay.target.path])
+            if replay.is_disk_full:
+                self._incomplete[replay.target.tp] = replay.target
             self.restored_bytes += replay.restored_bytes
             if replay.has_diverged:
-                self.problem = f"the log of {replay.target.tp} has been changed since the journal was written"
+                self.problem = f"the log of {replay.target.tp} lacks records of the journal, and has been changed since"
         if reader.is_damaged:
             self.problem = "the journal is damaged"
-        return list(by_id.values())
-
-    def _remove_journal(self, paths: list[str]) -> None:
-        if not self.problem:
-            delete_journal(self._fs, self._directory)
-            return
-        for path in paths:
-            logger.error(
-                "keeping a journal that was not fully replayed path=%s reason=%s", path + KEPT_SUFFIX, self.problem
-            )
-            self._fs.rename(path, path + KEPT_SUFFIX)
-        self._fs.sync_dir(self._directory)
 
 
 class _LogReplay:
     """Applies the entries of one log. Adjacent entries are combined, so that they cost one read."""
 
-    def __init__(self, fs: FileSystem, target: ReplayTarget) -> None:
+    def __init__(self, fs: FileSystem, target: ReplayTarget, *, is_read_only: bool) -> None:
         self._fs = fs
+        self._is_read_only = is_read_only
         self.target = target
         self._first: JournalEntry | None = None  # the location of `_data`
         self._data = bytearray()
         self._base_offsets: list[int] = []
         self._roll_markers: set[int] = set()
-        self._unsynced_paths: dict[str, None] = {}
+        self.unsynced_paths: set[str] = set()
         self.restored_bytes = 0
         self.has_diverged = self.is_disk_full = False
 
@@ -154,20 +202,15 @@ class _LogReplay:
             except DiskFull:
                 self.is_disk_full = True
 
-    def finish(self) -> None:
-        """Sync even the segments that were complete, because a killed process leaves them in the page cache."""
-        self.apply_buffered()
-        for path in self._unsynced_paths:
-            with closing(self._fs.open(path)) as file:
-                file.sync()
-        if self._unsynced_paths:
-            self._fs.sync_dir(self.target.path)
-
     def _apply(self, entry: JournalEntry) -> None:
         base_offsets = self._base_offsets or self._list_segments()
         path = os.path.join(self.target.path, segment_file_name(entry.segment_base_offset, LOG_SUFFIX))
         if not base_offsets:
             self.has_diverged = True
+        elif self._is_read_only:
+            is_expired = entry.segment_base_offset < base_offsets[0]
+            self.has_diverged = not is_expired and not self._is_stored(path, entry)
+            return
         elif entry.segment_base_offset > base_offsets[-1] and not entry.position:
             self.has_diverged = self._has_later_epoch(parse_header(entry.data))
             if not self.has_diverged:
@@ -175,11 +218,16 @@ class _LogReplay:
                 self._fs.open(path, create=True).close()
                 base_offsets.append(entry.segment_base_offset)
         if not self.has_diverged and self._is_unflushed(entry.segment_base_offset) and not self._is_compacted(entry):
-            self._unsynced_paths[path] = None
+            self.unsynced_paths.add(path)
             with closing(self._fs.open(path)) as file:
                 # An append that bypassed the journal may be lost. No later one was acknowledged in that case.
                 if entry.position <= file.size():
                     self._restore(file, entry)
+
+    def _is_stored(self, path: str, entry: JournalEntry) -> bool:
+        with suppress(FileNotFoundError), closing(self._fs.open(path, writable=False)) as file:
+            return file.read_at(len(entry.data), entry.position).startswith(entry.data)
+        return False
 
     def _list_segments(self) -> list[int]:
         names = [entry.name for entry in self._fs.list_dir(self.target.path) if entry.is_file]

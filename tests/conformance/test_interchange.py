@@ -302,7 +302,7 @@ def test_kafka_takes_over_and_hands_back_a_directory_with_a_journal(tmp_path: Pa
         with closing(BrokerProcess(tmp_path / name, PROPERTIES)) as ours:
             _compare_all(_capture_all(_start_on_copy(ours, data), ""), kafka_final)
         kept = list(ours.data_directory.glob("*.journal.kept"))
-        assert bool(kept) == (has_lost_batch or data != killed)
+        assert bool(kept) == has_lost_batch
         assert [".journal.kept" in line for line in ours.logged_errors()] == [True] * len(kept)
 
 

@@ -100,11 +100,9 @@ def test_repair_saves_the_entries_of_a_lost_log(cut, tmp_path):
 
 
 @pytest.mark.parametrize("problem", ["damaged", "stale"])
-def test_unusable_journal_is_reported_until_it_is_moved_away(killed, tmp_path, problem):
+def test_unusable_journal_is_reported_until_it_is_moved_away(killed, cut, tmp_path, problem):
     name = find_journal(killed)
-    image = (
-        damage_record(killed, name, b"value-0-9") if problem == "damaged" else killed | {".kafka_cleanshutdown": b""}
-    )
+    image = damage_record(killed, name, b"value-0-9") if problem == "damaged" else cut | {".kafka_cleanshutdown": b""}
     root = write(tmp_path, image)
     assert "journal" in list_errors(root)
     assert repair(root, "--execute")[0] == 1

@@ -25,7 +25,7 @@ from odradek.storage.dirs.loader import CHECKPOINT_FILES, LogDirLoader
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint, StorageFailure
 from odradek.storage.journal.files import is_journal_file, list_journal_files
-from odradek.storage.journal.replay import KEPT_SUFFIX
+from odradek.storage.journal.replay import KEPT_ADVICE, KEPT_SUFFIX
 from odradek.storage.segment.names import (
     CLEAN_SHUTDOWN_FILE,
     CLEANER_CHECKPOINT,
@@ -127,8 +127,7 @@ def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDi
         elif entry.name == RESTORE_IN_PROGRESS_FILE:
             findings.add_error("restore-interrupted", full_path, "run `odradek restore` again, or the export")
         elif entry.name.endswith(KEPT_SUFFIX) and is_journal_file(entry.name.removesuffix(KEPT_SUFFIX)):
-            description = "this journal was not fully replayed; check for missing records, and then move it elsewhere"
-            findings.add_error("journal-kept", full_path, description)
+            findings.add_error("journal-kept", full_path, f"this journal was not fully replayed; {KEPT_ADVICE}")
         elif entry.name == BOOTSTRAP_FILE:
             _check_bootstrap_snapshot(fs, full_path, findings)
     properties = _read_properties(fs, path, findings, has_logs=bool(logs))

@@ -274,6 +274,8 @@ async def test_records_of_a_killed_process_are_synced_before_they_are_visible(no
     partition = restarted.host.manager.get("t", 0)
     assert partition.append(retried).is_duplicate and partition.can_acknowledge(end_offset, -1)
     restarted.check_power_failures(partition)
+    await restarted.produce(partition)  # needs no flush
+    restarted.check_power_failures(partition)
     await restarted.close()
 
 

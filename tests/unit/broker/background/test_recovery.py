@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from odradek.broker.background.recovery import MIN_CLOSE_THREADS, PROGRESS_INTERVAL_MS, LogRecoveryManager
+from odradek.broker.background.recovery import MIN_SYNC_THREADS, PROGRESS_INTERVAL_MS, LogRecoveryManager
 from odradek.broker.runtime.executors import Executors
 from odradek.config.views import LogConfig
 from odradek.storage.dirs.manager import LogManager
@@ -17,6 +18,7 @@ from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 from tests.support.harnesses.clocks import ManualClock
+from tests.support.harnesses.journal import JournalHarness, create_config
 from tests.support.sim.groups import run_inline
 from tests.support.sim.logs import append, batch
 from tests.support.sim.rng import SeededRng
@@ -46,9 +48,9 @@ class _Scheduler:
 class Startup:
     """A log manager with opened directories, ready to load."""
 
-    def __init__(self, *paths: Path, threads: int = 3) -> None:
+    def __init__(self, *paths: Path, threads: int = 3, fs: PosixFileSystem | None = None) -> None:
         self.clock = ManualClock()
-        self.logs = LogManager(PosixFileSystem(), self.clock, SeededRng(1), [str(path) for path in paths])
+        self.logs = LogManager(fs or PosixFileSystem(), self.clock, SeededRng(1), [str(path) for path in paths])
         self.logs.open_dirs(1)
         self.scheduler = _Scheduler()
         self.executors = Executors()
@@ -135,7 +137,7 @@ async def test_slow_startup_logs_progress(tmp_path: Path, caplog: pytest.LogCapt
     startup.logs.close(clean=False)
 
 
-@pytest.mark.parametrize(("configured", "closing"), [(2, MIN_CLOSE_THREADS), (12, 12)])
+@pytest.mark.parametrize(("configured", "closing"), [(2, MIN_SYNC_THREADS), (12, 12)])
 async def test_close_runs_in_parallel_and_writes_clean_shutdown_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, configured: int, closing: int
 ) -> None:
@@ -159,3 +161,26 @@ async def test_close_runs_in_parallel_and_writes_clean_shutdown_file(
     await restarted.recovery.load(lambda tp: CONFIG, run_inline)
     assert restarted.recovery.loaders[0].had_clean_shutdown
     restarted.logs.close(clean=False)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_replayed_logs_are_synced_in_parallel_before_the_journal_is_deleted(tmp_path: Path, fails: bool) -> None:
+    node, seen = JournalHarness(tmp_path), []
+    for number in range(2 * MIN_SYNC_THREADS):
+        await node.produce(await node.create_topic(f"t{number}"))
+    directory = shutil.copytree(node.paths[0], tmp_path / "killed")
+    await node.close()
+    barrier = threading.Barrier(MIN_SYNC_THREADS, lambda: seen.append(startup.recovery.describe_progress()))
+
+    def run_sync(sync: object, fd: int, path: str) -> None:
+        if path.endswith(".log"):
+            barrier.wait(10)
+            if fails:
+                raise OSError("injected")
+
+    startup = Startup(directory, threads=1, fs=PosixFileSystem(run_sync))
+    await startup.recovery.load(lambda tp: create_config(), run_inline)
+    assert f"replayed_logs_to_sync={MIN_SYNC_THREADS}" in seen[0]
+    assert any(directory.glob("*.journal")) == fails != startup.logs.dirs[0].is_online
+    assert all(log.durability.is_directory_durable for log in startup.logs.logs.values())  # appends need no flush
+    startup.logs.close(clean=False)

@@ -22,7 +22,7 @@ from tests.support.harnesses.journal import JournalHarness, create_config
 from tests.support.harnesses.partition_host import NODE_ID
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.faulty_fs import FaultyFS
-from tests.support.sim.logs import append, read_base_offsets
+from tests.support.sim.logs import append, purge_deleted_logs, read_base_offsets
 from tests.support.sim.rng import SeededRng
 
 pytestmark = pytest.mark.usefixtures("no_fsync")
@@ -137,3 +137,54 @@ def test_a_failed_sync_during_replay_keeps_the_journal(directory):
     with load(directory, fs) as logs:
         assert not logs.dirs[0].is_online
     assert read_files(directory, "*.journal")
+
+
+@pytest.mark.parametrize("has_expired_segment", [False, True])
+def test_a_stale_journal_is_deleted_if_nothing_was_lost(directory, caplog, has_expired_segment):
+    [path] = directory.glob("*.journal")
+    journal = path.read_bytes()
+    with load(directory, clean=True) as logs:
+        append(logs.logs[TP], epoch=1)
+    path.write_bytes(journal)
+    if has_expired_segment:
+        (directory / f"t-0/{0:020}.log").unlink()
+    with load(directory):
+        assert not read_files(directory, "*.journal*")
+    assert all(record.levelno < logging.ERROR for record in caplog.records)
+
+
+@pytest.mark.parametrize("deletes_both", [False, True])
+async def test_deleted_topics_no_longer_postpone_the_replay(tmp_path, deletes_both):
+    node, fs, directory = JournalHarness(tmp_path), FaultyFS(), tmp_path / "crashed" / "a"
+    for name in "tu":
+        await node.create_topic(name)
+    await node.checkpoints.flush_and_checkpoint()
+    for partition in node.host.manager:
+        await node.produce(partition)
+    node.crash_fs.write_crash_image(str(directory.parent), None)
+    await node.close()
+    fs.inject_disk_full("write", directory, ".log")
+    with load(directory, fs) as logs:
+        logs.delete(TopicPartition("u", 0))
+        purge_deleted_logs(logs, 2**62)
+        assert read_files(directory, "*.journal")
+        fs.faults.clear()
+        if deletes_both:
+            logs.delete(TP)
+            purge_deleted_logs(logs, 2**62)
+        else:
+            [recovery] = logs.plan_recovery(TP)
+            logs.finish_recovery(recovery, recovery.run())
+            assert read_offsets(logs.logs[TP]) == [0, 1]
+        assert not logs.dirs[0].journal_replay.postponed and not read_files(directory, "*.journal*")
+
+
+@pytest.mark.parametrize("stale_file", [None, f"{9:020}.snapshot", f"{7:020}.unflushed"])
+def test_a_replayed_log_is_synced_again_only_if_recovery_removes_a_stale_file(directory, stale_file):
+    synced = []
+    if stale_file:
+        (directory / "t-0" / stale_file).touch()
+    with load(directory, FaultyFS(PosixFileSystem(lambda sync, fd, path: synced.append(Path(path))))):
+        for path in (directory / "t-0", *directory.glob("t-0/*.log")):
+            assert synced.count(path) == (2 if stale_file else 1)
+        assert stale_file or synced.count(directory) == 2  # for the partition directories, and for the deleted journal
