@@ -209,7 +209,7 @@ class _LogReplay:
             self.has_diverged = True
         elif self._is_read_only:
             is_expired = entry.segment_base_offset < base_offsets[0]
-            self.has_diverged = not is_expired and not self._is_stored(path, entry)
+            self.has_diverged = not is_expired and not self._has_survived(path, entry)
             return
         elif entry.segment_base_offset > base_offsets[-1] and not entry.position:
             self.has_diverged = self._has_later_epoch(parse_header(entry.data))
@@ -224,7 +224,11 @@ class _LogReplay:
                 if entry.position <= file.size():
                     self._restore(file, entry)
 
-    def _is_stored(self, path: str, entry: JournalEntry) -> bool:
+    def _has_survived(self, path: str, entry: JournalEntry) -> bool:
+        """Return whether the log had an entry's batches when another broker took it over."""
+        if self._is_compacted(entry):
+            *_, (_, last) = iter_batches(entry.data)
+            return not self._has_later_epoch(last)
         with suppress(FileNotFoundError), closing(self._fs.open(path, writable=False)) as file:
             return file.read_at(len(entry.data), entry.position).startswith(entry.data)
         return False

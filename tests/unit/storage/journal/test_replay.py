@@ -103,17 +103,21 @@ def test_a_stale_journal_does_not_change_what_another_broker_has_left(directory,
     assert read_files(directory, "*.journal.kept") == [journal]
 
 
-def test_a_segment_that_kafka_has_compacted_is_not_restored(directory):
+@pytest.mark.parametrize(("clean", "takeover_offset"), [(False, 7), (True, 7), (True, 5)])
+def test_a_segment_that_kafka_has_compacted_is_not_restored(directory, clean, takeover_offset):
     [path] = directory.glob("*.journal")
     journal = path.read_bytes()
     JournalReplay(PosixFileSystem(), str(directory)).run([ReplayTarget(TP, f"{directory}/{TP}")])
     path.write_bytes(journal)
     segment = directory / f"t-0/{3:020}.log"
     segment.write_bytes(segment.read_bytes()[-segment.stat().st_size // 3 :])  # Kafka leaves the roll marker
-    (directory / "t-0/leader-epoch-checkpoint").write_text("0\n2\n0 0\n1 7\n")
+    (directory / "t-0/leader-epoch-checkpoint").write_text(f"0\n2\n0 0\n1 {takeover_offset}\n")
+    if clean:
+        (directory / ".kafka_cleanshutdown").touch()
     (directory / "cleaner-offset-checkpoint").write_text("0\n1\nt 0 6\n")
     with load(directory) as logs:
         assert read_offsets(logs.logs[TP]) == [0, 1, 2, 5, 6]
+    assert bool(read_files(directory, "*.journal*")) == (takeover_offset in OFFSETS)
 
 
 @pytest.mark.parametrize("operation", ["write", "create"])
