@@ -5,8 +5,8 @@
   tombstone sets the horizon.
 - A transaction marker is treated like a tombstone once all data of its transaction has been removed.
 - Aborted data is removed immediately.
-- An empty batch is retained if it carries a producer's last sequence number or latest epoch, or is the last batch of
-  the log (in a cluster, of the cleanable range).
+- An empty batch is retained if it carries a producer's last sequence number or latest epoch, or is the last batch
+  below the last stable offset (in a cluster, the last batch of the cleanable range).
 
 Mirrors Kafka's Cleaner, CleanedTransactionMetadata and MemoryRecords.filterTo.
 """

@@ -152,7 +152,6 @@ def create_cleaning_task(
     dirty_range: DirtyRange,
     *,
     producers: ProducerStateManager,
-    high_watermark: int,
     now_ms: int,
     cleaner_config: CleanerConfig,
 ) -> CleaningTask | None:
@@ -161,7 +160,6 @@ def create_cleaning_task(
     Args:
         dirty_range: The result of `compute_dirty_range` for the log.
         producers: The log's producer state. The last batch of each active producer is retained.
-        high_watermark: The batch that ends here is retained, so that consumers can reach the end of the log.
         now_ms: Wall clock time used to set and check delete horizons.
         cleaner_config: Provides the buffer sizes, which are divided among log.cleaner.threads.
 
@@ -190,8 +188,9 @@ def create_cleaning_task(
         active_producers=producers.list_last_records(dirty_range.first_uncleanable_offset),
         first_dirty_offset=dirty_range.first_dirty_offset,
         first_uncleanable_offset=dirty_range.first_uncleanable_offset,
-        # A cache is rebuilt from its uploads, so its cleaned range keeps its end.
-        retained_end_offset=dirty_range.first_uncleanable_offset if config.is_cache else high_watermark,
+        # Consumers must be able to reach the last stable offset. Kafka uses the high watermark, which is not enough
+        # during a transaction. A cache is rebuilt from its uploads, so its cleaned range always keeps its end.
+        retained_end_offset=dirty_range.first_uncleanable_offset if config.is_cache else log.offsets.last_stable_offset,
         now_ms=now_ms,
         segment_bytes=config.max_segment_bytes,
         segment_index_bytes=config.segment_index_bytes,

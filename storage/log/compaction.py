@@ -81,7 +81,6 @@ class LogCompaction:
             self._state,
             dirty_range,
             producers=self._state.producers,
-            high_watermark=self._state.offsets.high_watermark,
             now_ms=now_ms,
             cleaner_config=cleaner_config,
         )

@@ -258,6 +258,17 @@ def test_emptied_batch_is_retained_only_at_the_end_of_the_log(open_log, put, fs,
     assert (last.base_timestamp == -1) is ends_log
 
 
+def test_consumer_can_reach_the_start_of_an_open_transaction(open_log, put, fs, clock):
+    log = open_log(replace(COMPACT, delete_retention_ms=0))
+    put(log, (b"a", b"1"))
+    put(log, (b"b", None), roll=True)
+    put(log, (b"z", b"z"), producer_id=7, producer_epoch=0, base_sequence=0, is_transactional=True)
+    clean(log, fs, clock)
+    clean(log, fs, clock)
+    assert log.last_stable_offset == 2
+    assert [(header.next_offset, header.record_count) for header in headers(log)] == [(1, 1), (2, 0), (3, 1)]
+
+
 def test_cleaned_offsets_are_not_reused_if_a_crash_loses_the_later_records(open_log, put, fs, clock):
     log = open_log(replace(COMPACT, delete_retention_ms=0))
     put(log, (b"a", b"1"), (b"b", b"1"))
