@@ -29,6 +29,7 @@ from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
+from odradek.config.constants import MIN_DISK_BUDGET_BYTES
 from odradek.config.views import LogManagerConfig
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
@@ -238,9 +239,11 @@ class LogDirMonitor:
         space, disk = log_dir.disk_space(), log_dir.disk
         limit_bytes = self._get_max_emergency_bytes(space)
         min_free_bytes = self._get_min_free_bytes(space)
-        if (budget := disk.budget) is not None and budget.max_bytes:
-            limit_bytes = min(limit_bytes, budget.max_bytes // EMERGENCY_BUDGET_DIVISOR)
-            disk.tracker.track(disk.trim_emergency_space, limit_bytes)
+        if (budget := disk.budget) is not None:
+            # The size of a budget is unknown until its first check.
+            limit_bytes = min(limit_bytes, (budget.max_bytes or MIN_DISK_BUDGET_BYTES) // EMERGENCY_BUDGET_DIVISOR)
+            if budget.max_bytes:
+                disk.tracker.track(disk.trim_emergency_space, limit_bytes)
         disk.emergency_bytes, disk.journal_file_bytes = limit_bytes, get_max_file_bytes(space.usable_bytes)
         if space.usable_bytes >= 2 * disk.emergency_bytes:
             disk.tracker.track(disk.allocate_emergency_space)

@@ -228,7 +228,7 @@ class Disk:
             return False
         with self._emergency_lock, suppress(OSError):
             size = posix.allocated_bytes(self.lock_path)
-            if size > min_bytes:
+            if max(size, posix.file_size(self.lock_path)) > min_bytes:  # a power failure can leave the file sparse
                 posix.truncate(self.lock_path, size)  # blocks beyond the end of a file cannot be freed in part
                 posix.truncate(self.lock_path, max(size - (step_bytes or EMERGENCY_STEP_BYTES), min_bytes))
                 return posix.allocated_bytes(self.lock_path) < size

@@ -10,7 +10,9 @@ import pytest
 
 from odradek.broker.background.dir_monitor import LogDirMonitor
 from odradek.broker.runtime.executors import Executors
+from odradek.config.constants import MIN_DISK_BUDGET_BYTES
 from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.env.disk import DiskBudget
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.env.posix import PosixFileSystem
 from tests.support.harnesses.partition_host import NODE_ID, PartitionHost
@@ -39,6 +41,13 @@ async def test_a_journal_takes_a_small_part_of_the_free_space(harness, monkeypat
     monkeypatch.setattr(PosixFileSystem, "space", lambda fs, path: DiskSpace(usable_bytes, usable_bytes))
     await harness.check_all()
     assert 0 < 2 * harness.host.logs.dirs[0].disk.journal_file_bytes <= min(usable_bytes // 32, 256 << 20)
+
+
+async def test_emergency_space_fits_a_budget_before_its_first_check(harness: MonitorHarness) -> None:
+    disk = harness.host.logs.dirs[0].disk
+    disk.budget = DiskBudget(lambda: None)
+    await harness.check_all()
+    assert 0 < disk.emergency_bytes <= MIN_DISK_BUDGET_BYTES // 100
 
 
 async def test_healthy_directories_stay_online_and_report_disk_space(harness: MonitorHarness) -> None:

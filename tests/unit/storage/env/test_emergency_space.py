@@ -28,3 +28,12 @@ def test_allocation_uses_the_descriptor_of_the_lock(tmp_path: Path, monkeypatch:
         disk.allocate_emergency_space()
     reserve_blocks.assert_called_once_with(ANY, 1 << 20)
     assert not _platform.is_file_locked(path)
+
+
+def test_trimming_shortens_a_sparse_lock_file(tmp_path: Path) -> None:
+    disk, path = Disk(str(tmp_path)), tmp_path / ".lock"
+    lock = DiskFileSystem(PosixFileSystem(), [disk], ResourceLimit()).lock(str(path))
+    os.truncate(path, 1 << 20)
+    disk.trim_emergency_space(8192)
+    lock.release()
+    assert path.stat().st_size <= 8192
