@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import closing
 from typing import NamedTuple
 
 from odradek.storage.checkpoints.flush_state import FlushedOffset, write_flushed_offset
@@ -69,8 +70,10 @@ def truncate_to(state: LogState, offset: int) -> bool:
     if (end_offset := last_segment.next_offset()) < offset:
         # A file name must record the log end offset, or recovery would take the gap for lost batches.
         roll(state, offset, end_offset=end_offset)
-        for file in last_segment.files_to_flush():  # recovery treats an untrimmed index as evidence of lost batches
-            file.sync()
+        # Recovery treats an untrimmed index as evidence of lost batches, and `files_to_flush` omits an empty one.
+        for path in filter(state.fs.exists, last_segment.file_paths()):
+            with closing(state.fs.open(path)) as file:
+                file.sync()
         state.fs.sync_dir(state.path)
     _record_truncation(state, offsets.recovery_point)
     state.is_dir_dirty = True
