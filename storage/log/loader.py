@@ -583,9 +583,7 @@ def _validate_active(state: LogState, segment: LogSegment, evidence: FlushEviden
 
 
 def _rebuild_producer_state_at(state: LogState, parameters: LoadParameters, offset: int) -> None:
-    """Without a snapshot, also replay the batches below the log start, which may hold a producer's last sequence."""
-    start_offset = min(_find_log_start(state, parameters), state.segments.first().base_offset)
-    rebuild_producer_state(state, log_start_offset=start_offset, end_offset=offset)
+    rebuild_producer_state(state, log_start_offset=_find_log_start(state, parameters), end_offset=offset)
 
 
 def _recover_and_replay(

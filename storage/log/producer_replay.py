@@ -83,7 +83,9 @@ def rebuild_producer_state(
         state.fs,
         state.path,
         producers,
-        log_start_offset=log_start_offset,
+        # Unlike Kafka, include deleted records. A producer that is known only from a later transaction marker would
+        # have to restart at sequence 0.
+        log_start_offset=min(log_start_offset, state.segments.first().base_offset),
         log_end_offset=end_offset,
         now_ms=state.clock.now_ms(),
         snapshot_offsets=snapshot_offsets,

@@ -5,8 +5,8 @@
 1. Detach the segments (remove them from the in-memory log) on the event loop thread, so that no new read finds a file
    about to be renamed. File regions that readers already hold stay readable.
 2. Fsync the directory if it has unsynced entries. When every segment expires, the log has just rolled a new one. If a
-   power failure kept the deletions but lost that new segment, the log would restart at offset 0. A tiered log
-   first makes the producer snapshot after each segment durable, because recovery cannot replay deleted batches and an
+   power failure kept the deletions but lost that new segment, the log would restart at offset 0. Before that,
+   make the producer snapshot after each segment durable, because recovery cannot replay deleted batches and an
    interruption can leave any of the following segments as the first.
 3. Rename the files to `.deleted`, oldest segment first and `.log` before indexes. An interruption then leaves no
    gap, only orphaned indexes that loading removes.
@@ -40,6 +40,7 @@ from odradek.storage.log.integrity import ensure_trusted
 from odradek.storage.log.state import LogState
 from odradek.storage.log.tiering import ensure_snapshot, is_locally_deletable
 from odradek.storage.log.truncation import advance_log_start
+from odradek.storage.producers.state import MANY_PRODUCERS
 from odradek.storage.segment.names import DELETED_SUFFIX, SEGMENT_SUFFIXES, SNAPSHOT_SUFFIX, segment_file_name
 from odradek.storage.segment.retention_limits import get_retention_limits
 from odradek.storage.segment.segment import LogSegment
@@ -407,13 +408,13 @@ def detach_segments(
     """
     assert 0 < len(segments) < len(state.segments), (len(segments), len(state.segments))
     save_snapshots = []
-    if state.config.remote_storage_enable and not retained_snapshots:
+    if not retained_snapshots:
         base_offsets = [segment.base_offset for segment in segments]
         epoch = state.config.first_local_epoch
         save_snapshots = [
             partial(ensure_snapshot, state.fs, state.path, state.tp, base_offsets[:count], end_offset, epoch)
             for count, end_offset in enumerate(map(state.segment_end_offset, segments), 1)
-            if end_offset > state.offsets.log_start_offset
+            if _needs_snapshot(state, end_offset)
         ]
     deletion = SegmentDeletion(
         state.fs,
@@ -434,6 +435,14 @@ def detach_segments(
     if state.delivery is not None:
         state.delivery.invalidate_largest_timestamp()
     return deletion
+
+
+def _needs_snapshot(state: LogState, offset: int) -> bool:
+    """Return whether the producer snapshot at `offset` must be durable before the segments below it are deleted."""
+    if state.config.remote_storage_enable and offset > state.offsets.log_start_offset:
+        return True
+    # A log with more producers skips snapshots, and rebuilding them would cost too much.
+    return not state.config.is_cache and 0 < len(state.producers.producers) <= MANY_PRODUCERS
 
 
 def detach_segments_below(state: LogState, offset: int) -> SegmentDeletion | None:

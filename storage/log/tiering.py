@@ -125,7 +125,7 @@ def ensure_snapshot(
         with closing(fs.open(path)) as file:
             file.sync()
         return data
-    logger.warning("rebuilding producer snapshot path=%s", path)
+    logger.info("rebuilding producer snapshot path=%s", path)
     data = rebuild_snapshot(fs, directory, tp, base_offsets, first_local_epoch)
     with suppress(DiskFull):  # uploading and deleting the segments is what frees space
         fs.write_file(path, data)

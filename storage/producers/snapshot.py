@@ -1,7 +1,7 @@
 """Producer snapshot files, each holding a partition's producer state at the offset in its name.
 
 A corrupt snapshot is deleted, and the log is replayed from the previous one. Snapshots are only an optimization, except
-for the first one of a tiered log; see `odradek.storage.log.tiering`.
+for the one at the first segment's base offset, which holds the producer state of the deleted segments.
 
 Format (Kafka's ProducerSnapshot): version int16 = 1, CRC-32C of the remaining bytes, entry count, then 46 bytes per
 producer.
@@ -160,7 +160,7 @@ def truncate_and_reload(
     Args:
         directory: The partition directory.
         manager: Receives the state. Without a valid snapshot it is reset to `log_start_offset`.
-        log_start_offset: Exclusive lower bound of usable snapshot offsets.
+        log_start_offset: Inclusive lower bound of usable snapshot offsets.
         log_end_offset: Inclusive upper bound of usable snapshot offsets.
         now_ms: Current time in epoch milliseconds, for expiring producers.
         snapshot_offsets: The existing snapshots, or None to list the directory.
@@ -170,7 +170,7 @@ def truncate_and_reload(
     """
     usable_offsets = []
     for offset in list_snapshot_offsets(fs, directory) if snapshot_offsets is None else snapshot_offsets:
-        if log_start_offset < offset <= log_end_offset:
+        if log_start_offset <= offset <= log_end_offset:
             usable_offsets.append(offset)
         else:
             fs.unlink(snapshot_path(directory, offset))
@@ -179,7 +179,8 @@ def truncate_and_reload(
         try:
             entries = decode_snapshot(fs.read_file(path))
         except CorruptSnapshot as error:
-            logger.warning("deleting corrupt producer snapshot path=%s reason=%s", path, error)
+            # This is routine after a power failure, because a roll does not fsync its snapshot.
+            logger.info("replaying log instead of producer snapshot path=%s reason=%s", path, error)
             fs.unlink(path)
             continue
         manager.load(entries, offset=offset, now_ms=now_ms)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from odradek.storage.producers.snapshot import read_snapshot
 from tests.support.sim.log_model import StoredBatch, replay
 from tests.support.sim.log_simulation import LogSimulation
 
@@ -96,6 +97,8 @@ def _adopt_recovered(sim: LogSimulation, recovered: list[StoredBatch], durable: 
     present = {batch.base for batch in recovered}
     sim.cleaned_end_offset = min(sim.cleaned_end_offset, log.log_end_offset)
     persistent_end = max(durable, sim.cleaned_end_offset)
+    if read_snapshot(sim.fs, log.path, first_offset := sim.segment_base_offsets()[0]):
+        persistent_end = max(persistent_end, first_offset)  # deleted batches keep their effect on the producer state
     appended = {batch.base: batch for batch in model.appended if batch.base in present or batch.last < persistent_end}
     for batch in recovered:
         if batch.base not in appended or not set(batch.records) <= set(appended[batch.base].records):

@@ -4,11 +4,15 @@ import logging
 
 import pytest
 
+from odradek.config.views import LogConfig
 from odradek.storage.errors import OffsetOutOfRange
 from odradek.storage.log.deletion_queue import unlink_files
+from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.retention import MAX_SEGMENTS_PER_DECISION
+from tests.support.sim.crash_fs import CrashFS
 from tests.support.sim.logs import (
     NOW,
+    TP,
     append,
     append_marker,
     batch,
@@ -174,6 +178,32 @@ def test_snapshots_are_deleted_but_producer_state_is_kept(open_small):
     ]
     assert append(log, producer_id=7, producer_epoch=0, base_sequence=4).is_duplicate
     assert append(log, producer_id=7, producer_epoch=0, base_sequence=5, timestamp=LATER).base_offset == 5
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_sequence_in_a_deleted_segment_survives_a_power_failure(fs, clock, rng, tmp_path, caplog, is_restarted):
+    """The remaining marker has the producer's epoch, but not its sequence."""
+    (path := tmp_path / "disk" / "t-0").mkdir(parents=True)
+    crash_fs, config = CrashFS(str(path.parent)), LogConfig()
+    producer = {"producer_id": 7, "producer_epoch": 0, "is_transactional": True}
+    log = PartitionLog.open(crash_fs, clock, rng, str(path), TP, config)
+    append(log, base_sequence=0, **producer)
+    log.roll()
+    append_marker(log, 7, is_abort=False)
+    log.increment_log_start_offset(1)
+    assert expire(log, NOW) == 1
+    if is_restarted:
+        log.close()
+        log = PartitionLog.open(crash_fs, clock, rng, str(path), TP, config, clean=True)
+    append(log)
+    log.roll()
+    log.flush()
+    for seed in range(10):
+        crash_fs.write_crash_image(str(tmp_path / "image"), seed)
+        recovered = PartitionLog.open(fs, clock, rng, str(tmp_path / "image/t-0"), TP, config, recovery_point=seed % 4)
+        assert append(recovered, base_sequence=1, **producer).base_offset == 3
+        recovered.close_without_flush()
+    assert not [each for each in caplog.records if each.levelno >= logging.WARNING and ".snapshot" in each.message]
 
 
 def test_transaction_index_is_deleted_with_segment(open_small):

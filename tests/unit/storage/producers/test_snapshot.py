@@ -95,7 +95,7 @@ def test_flipped_byte_is_detected(position):
 def test_load_uses_latest_snapshot_in_range_and_deletes_out_of_range():
     fs = fs_with_snapshots(0, 3, 7, 12)
     state = manager()
-    assert truncate_and_reload(fs, "/d", state, log_start_offset=0, log_end_offset=10, now_ms=NOW) == 7
+    assert truncate_and_reload(fs, "/d", state, log_start_offset=3, log_end_offset=10, now_ms=NOW) == 7
     assert list_snapshot_offsets(fs, "/d") == [3, 7]
     assert state.map_end_offset == state.last_snapshot_offset == 7
     assert list(state.producers) == [7]
