@@ -34,6 +34,8 @@ from odradek.storage.journal.files import ENTRY_HEADER, JournalFile, get_frame_b
 MAX_BATCH_BYTES = 256 * 1024
 """Writing a larger batch twice costs more than a sync of its own."""
 MAX_BUFFER_BYTES: Final = 8 * 1024 * 1024
+MAX_DELAYED_BYTES: Final = 256 * 1024
+"""A larger buffer is written even if no commit was requested."""
 MAX_DELAY_S: Final = 0.05
 """How long an append stays in the buffer if neither a response nor a consumer depends on it."""
 CHECKPOINT_CONCURRENCY: Final = 4
@@ -116,7 +118,9 @@ class Journal:
         )
         buffer += batch
         self._end_offsets[partition] = end_offset
-        if self._timer is None:
+        if len(buffer) > MAX_DELAYED_BYTES:
+            self.request_commit()
+        elif self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(MAX_DELAY_S, self._on_timer)
         return True
 

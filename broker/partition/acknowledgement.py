@@ -21,8 +21,8 @@ An `end_offset` is the offset after an append's last record.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Hashable
-from typing import Final, Generic, Protocol, TypeVar, cast
+from collections.abc import Callable, Coroutine, Hashable
+from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
 from odradek.broker.partition.purgatory import PartitionWatcher
 from odradek.config.constants import LONG_MAX
@@ -211,6 +211,11 @@ class Acknowledgement(Generic[P_contra]):
             elif log.config.flush_ms < LONG_MAX:
                 self._background_io.schedule_timed_flush(self._partition)
 
+    def request_commit(self) -> None:
+        """Commit the appends that were not urgent without further delay."""
+        if self._wal is not None:
+            self._wal.request_commit()
+
     def on_duplicate(self, base_offset: int, end_offset: int) -> None:
         """Start the flush that a retried batch still requires if the broker was killed after appending it."""
         is_unsynced = end_offset > self.durable_offset and not self.is_pending(end_offset, ACKS_ONE)
@@ -221,9 +226,10 @@ class Acknowledgement(Generic[P_contra]):
         if not 0 <= self._first_required_offset <= base_offset:
             self._first_required_offset = base_offset
         self._required_end_offset = end_offset
-        self._request_sync(end_offset)
+        self.request_sync(end_offset)
 
-    def _request_sync(self, end_offset: int) -> None:
+    def request_sync(self, end_offset: int) -> None:
+        """Start making records durable, whatever the topic config."""
         if self._wal is not None and (end_offset <= self._requested_offset or self.is_replicated):
             self._wal.request_commit()
         else:
@@ -309,7 +315,7 @@ class Acknowledgement(Generic[P_contra]):
         """Return whether the acknowledgement of an append still depends on a write, a flush or a commit."""
         return self.cap(end_offset, acks) < end_offset
 
-    async def wait(self, end_offset: int, acks: int = ACKS_ALL) -> None:
+    def wait(self, end_offset: int, acks: int = ACKS_ALL) -> Coroutine[Any, Any, None]:
         """Wait until an append is no longer pending.
 
         Raises:
@@ -318,12 +324,12 @@ class Acknowledgement(Generic[P_contra]):
             NotLeader: The broker was fenced or is shutting down. The records may still have been committed.
         """
         if self._wal is not None and acks == ACKS_ALL and self.durable_offset < end_offset:
-            self._request_sync(end_offset)
-        await self._wait_while(lambda: self.is_pending(end_offset, acks))
+            self.request_sync(end_offset)
+        return self.wait_while(lambda: self.is_pending(end_offset, acks))
 
     async def wait_until_written(self, end_offset: int) -> None:
         """Wait for the deferred writes below an offset. Raises like `wait`."""
-        await self._wait_while(lambda: 0 <= self._first_deferred_offset < end_offset)
+        await self.wait_while(lambda: 0 <= self._first_deferred_offset < end_offset)
 
     async def sync(self, end_offset: int | None = None) -> None:
         """Make records durable whatever the topic config, without holding back the high watermark.
@@ -335,17 +341,18 @@ class Acknowledgement(Generic[P_contra]):
         """
         offset = self._log.log_end_offset if end_offset is None else end_offset
         if self.durable_offset < offset:
-            self._request_sync(offset)
-            await self._wait_while(lambda: self.durable_offset < offset)
+            self.request_sync(offset)
+            await self.wait_while(lambda: self.durable_offset < offset)
 
     async def flush(self) -> None:
         """Like `sync` on a single node, but flush the log's own files even if it has a journal."""
         offset = self._log.log_end_offset
         if self._log.recovery_point < offset:
             self._request_flush(offset)
-            await self._wait_while(lambda: self._log.recovery_point < offset)
+            await self.wait_while(lambda: self._log.recovery_point < offset)
 
-    async def _wait_while(self, is_pending: Callable[[], bool]) -> None:
+    async def wait_while(self, is_pending: Callable[[], bool]) -> None:
+        """Wait while a condition on the log's progress holds. Raises like `wait`."""
         while is_pending():
             if self.failure is not None:
                 # The partition keeps its failure, and the callers' frames refer to the partition. Break that reference

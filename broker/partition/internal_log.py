@@ -104,7 +104,7 @@ class InternalTopicLog:
         validated = try_skip_validation(batch, hosted_partition.log.config)
         acks, origin = ACKS_ALL if needs_sync else ACKS_ONE, AppendOrigin.COORDINATOR
         if verification is None:
-            result = hosted_partition.append(batch, acks=acks, origin=origin, validated=validated)
+            result = hosted_partition.append(batch, acks=acks, origin=origin, validated=validated, is_urgent=needs_sync)
         else:
             with hosted_partition.log.transactions.use_guard(verification):
                 result = hosted_partition.append(batch, acks=acks, origin=origin, validated=validated)

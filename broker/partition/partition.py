@@ -339,15 +339,16 @@ class Partition:
         acks: int = ACKS_ALL,
         origin: AppendOrigin = _CLIENT,
         validated: ValidatedBatch | None = None,
+        is_urgent: bool = True,
     ) -> AppendResult:
         """Append one batch as leader and wake delayed fetches. Blocks for a page cache write.
 
         Args:
             records: One encoded record batch. See `PartitionLog.append` for the ownership of the buffer.
-            acks: The producer's acks. -1 enforces min.insync.replicas for client appends. With another value, the
-                journal may delay the commit of a coordinator's batch.
+            acks: The producer's acks. -1 enforces min.insync.replicas for client appends.
             origin: The source of the batch, which determines how it is validated.
             validated: The result of `validate`, or None to validate inline.
+            is_urgent: If False, the journal may delay the commit until `acknowledgement.request_commit` is called.
 
         Returns:
             The assigned offsets, which must not be acknowledged until `can_acknowledge` returns True.
@@ -387,7 +388,6 @@ class Partition:
         if not self._append_advances_high_watermark or log.write_queue.files:
             if acks != ACKS_ALL and self.acknowledgement.has_wal and not self.acknowledgement.is_replicated:
                 self.unawaited_end_offset = end_offset
-            is_urgent = acks == ACKS_ALL or origin is _CLIENT
             self._after_append(result.batch, result.base_offset, end_offset, is_urgent=is_urgent)
         elif log.advance_high_watermark(end_offset) and self._waiters:
             self.wake_waiters()

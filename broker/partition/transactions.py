@@ -51,22 +51,28 @@ async def get_writable_partition(partitions: PartitionManager, tp: TopicPartitio
     return partition
 
 
-async def append_marker(partitions: PartitionManager, tp: TopicPartition, marker: TransactionMarker) -> int:
-    """Append a marker, wait until it may be acknowledged, and return the offset after it.
+class AppendedMarker:
+    """A marker that is in a local log. It becomes durable whether or not a caller waits for it.
 
-    The append waits while a log directory move replaces the log. Unlike a Produce request, it is not paused when the
-    disk falls behind.
-
-    Raises:
-        PartitionError: The partition is unknown, offline or not led by this broker.
-        StorageError: The marker has an outdated epoch, or the write failed.
+    An abort marker is synced even without a journal. If a power failure removed it after the coordinator has completed
+    the transaction, the producer's next commit would expose the aborted records. Consumers do not wait for that sync.
     """
-    partition = await get_writable_partition(partitions, tp)
-    if partition.log.config.mirror_name:  # it has no local records, and may have copied ones with this producer id
-        return partition.log.log_end_offset
-    end_offset = partition.append_marker(marker).last_offset + 1
-    await partition.acknowledgement.wait(end_offset)
-    return end_offset
+
+    def __init__(self, partition: Partition, *, is_commit: bool) -> None:
+        self._acknowledgement = partition.acknowledgement
+        self._end_offset = partition.log.log_end_offset
+        self._is_commit = is_commit
+        if not is_commit and self._acknowledgement.durable_offset < self._end_offset:
+            self._acknowledgement.request_sync(self._end_offset)
+
+    def is_pending(self) -> bool:
+        """Return whether the marker must not be acknowledged yet."""
+        is_unsynced_abort = not self._is_commit and self._acknowledgement.durable_offset < self._end_offset
+        return is_unsynced_abort or self._acknowledgement.is_pending(self._end_offset)
+
+    def wait(self) -> Awaitable[None]:
+        """Wait until the marker is no longer pending. Raises like `Acknowledgement.wait`."""
+        return self._acknowledgement.wait_while(self.is_pending)
 
 
 class LocalMarkerAppender:
@@ -81,49 +87,58 @@ class LocalMarkerAppender:
 
         Args:
             topic: Name of the internal topic, such as `__consumer_offsets`.
-            handler: Called by `write_marker` instead of appending the marker directly.
+            handler: Called by `append_marker` instead of appending the marker directly.
         """
         self._handlers[topic] = handler
 
-    async def write_marker(
-        self,
-        tp: TopicPartition,
-        producer_id: int,
-        producer_epoch: int,
-        *,
-        is_commit: bool,
-        coordinator_epoch: int,
-        transaction_version: int,
-    ) -> None:
-        """End a transaction on a partition, with the durability of an acks=all write.
+    async def write_marker(self, tp: TopicPartition, marker: TransactionMarker) -> None:
+        """Like `append_marker`, but also wait until the marker may be acknowledged."""
+        appended: AppendedMarker | None = await resolve(self.append_marker(tp, marker))
+        if appended is not None:
+            await appended.wait()
 
-        An abort marker is also flushed. If a power failure removed it after the coordinator has completed the
-        transaction, the producer's next commit would expose the aborted records. Consumers do not wait for that flush.
+    def append_marker(self, tp: TopicPartition, marker: TransactionMarker) -> MaybeAwaitable[AppendedMarker | None]:
+        """End a transaction on a partition.
 
-        Args:
-            transaction_version: The transaction's `transaction.version` level.
+        The append waits while a log directory move replaces the log. Unlike a Produce request, it is not paused when
+        the disk falls behind.
+
+        Returns:
+            The marker to wait for, or None if no wait is needed.
 
         Raises:
             PartitionError: The partition is unavailable. For a topic with a registered handler, NotLeader can also mean
                 that the coordinator that owns the topic is not ready.
             StorageError: The marker was rejected or the write failed.
         """
+        producer_id, producer_epoch = marker.producer_id, marker.producer_epoch
         if min(producer_id, producer_epoch) < 0:
             raise InvalidRecord(f"Invalid producer id {producer_id} or epoch {producer_epoch} in a transaction marker")
-        marker = TransactionMarker(producer_id, producer_epoch, is_commit, coordinator_epoch, transaction_version)
-        log = self._partitions.get(*tp).log
+        partition = self._partitions.get(tp.topic, tp.partition)
+        if tp.topic in self._handlers:
+            return self._append_with_handler(partition, marker)
+        if partition.admission.is_replacing_log:
+            return then(partition.admission.wait_for_append_capacity(), lambda _: self.append_marker(tp, marker))
+        log = partition.log
+        if log.config.mirror_name:  # it has no local records, and may have copied ones with this producer id
+            return None
         is_new_producer = log.producer_state.is_new(producer_id)
-        handler = self._handlers.get(tp.topic)
-        if handler is None:
-            await append_marker(self._partitions, tp, marker)
-        else:
-            self._partitions.get(*tp).ensure_leader()
-            await resolve(handler(tp.partition, marker))
-        if is_new_producer and not log.is_closed:
+        partition.append_marker(marker)
+        if is_new_producer:
             self._partitions.budget.on_marker_added_producer(log, producer_id)
-        if not is_commit:  # outside the handler, so that the coordinator's other writes do not wait
-            partition = await get_writable_partition(self._partitions, tp)
-            await partition.acknowledgement.sync()
+        return AppendedMarker(partition, is_commit=marker.is_commit)
+
+    async def _append_with_handler(self, partition: Partition, marker: TransactionMarker) -> AppendedMarker | None:
+        tp, log = partition.tp, partition.log
+        partition.ensure_leader()
+        is_new_producer = log.producer_state.is_new(marker.producer_id)
+        await resolve(self._handlers[tp.topic](tp.partition, marker))
+        if is_new_producer and not log.is_closed:
+            self._partitions.budget.on_marker_added_producer(log, marker.producer_id)
+        if marker.is_commit:
+            return None
+        # An abort is synced outside the handler, so that the coordinator's other writes do not wait.
+        return AppendedMarker(await get_writable_partition(self._partitions, tp), is_commit=False)
 
 
 class TransactionSupportedOperation(Enum):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, TypeAlias, TypeVar, overload
 
 from odradek.broker.runtime.slicing import sliced
@@ -51,21 +51,25 @@ async def resolve(result: MaybeAwaitable[T]) -> T:
     return resolved
 
 
-async def gather_inline(calls: Iterable[Coroutine[Any, Any, T]], max_suspended: int = 1_024) -> list[T]:
+@overload
+async def gather_inline(calls: Iterable[Awaitable[T]], max_suspended: int = ...) -> list[T]: ...
+@overload
+async def gather_inline(calls: Iterable[MaybeAwaitable[T]], max_suspended: int = ...) -> list[T]: ...
+async def gather_inline(calls: Iterable[Any], max_suspended: int = 1_024) -> list[Any]:
     """Like `asyncio.gather`, but create a task only for a call that suspends, and cancel the others if one fails.
 
     Args:
-        calls: Creates each coroutine on demand, in time slices.
+        calls: Makes each call on demand, in time slices.
         max_suspended: Once this many calls have suspended, the next one starts only after the oldest has ended.
 
     Returns:
         The results in order.
     """
     results: list[Any] = []
-    suspended: deque[tuple[int, asyncio.Future[T]]] = deque()
+    suspended: deque[tuple[int, asyncio.Future[Any]]] = deque()
     try:
         async for call in sliced(calls):
-            is_done, result = start_inline(call)
+            is_done, result = start_inline(resolve(call)) if hasattr(call, "__await__") else (True, call)
             if not is_done:
                 suspended.append((len(results), asyncio.ensure_future(result)))
             results.append(result)

@@ -42,7 +42,7 @@ class ClusterCoordinators(CoordinatorComponents):
     def _route_markers(self) -> MarkerRouter:
         return MarkerRouter(
             node_id=self._runtime.config.node_id,
-            write_locally=self.marker_appender.write_marker,
+            write_locally=self.marker_appender.append_marker,
             peers=self._peers,
             image=self._controller.get_image,
             tasks=self._runtime.tasks,

@@ -144,7 +144,7 @@ class CoordinatorComponents:
         self.is_usage_known = False  # whether all state has been loaded and measured
 
     def _route_markers(self) -> MarkerAppender:
-        return self.marker_appender.write_marker
+        return self.marker_appender.append_marker
 
     def _route_verifications(self) -> VerifyPartitions:
         return self.transactions.verify

@@ -73,7 +73,8 @@ class LogReader:
             if location is None:
                 return EMPTY_FETCH_DATA
         segment, position = location
-        end_position = segment.log.size if max_offset >= log_end_offset else self._max_position(segment, max_offset)
+        max_position = segment.log.size if max_offset >= log_end_offset else self._max_position(segment, max_offset)
+        end_position = max_position
         if segment.log.holes:
             end_position = min(end_position, intact_span(segment.log.holes, position, segment.log.size)[1])
         is_size_limited = end_position - position > max_bytes
@@ -81,7 +82,9 @@ class LogReader:
             end_position = min(end_position, segment.locate_end(position, max_bytes, min_one_batch=min_one_batch))
         if end_position <= position:
             return EMPTY_FETCH_DATA
-        self._cache_end_position(segment, end_position, log_end_offset)
+        is_end_cached = end_position == max_position < segment.log.size  # by `_max_position`
+        if not is_end_cached:
+            self._cache_end_position(segment, end_position, log_end_offset)
         region = segment.log.region(position, end_position)
         return FetchDataInfo(region, end_position - position, segment.base_offset, is_size_limited)
 

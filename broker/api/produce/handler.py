@@ -254,10 +254,10 @@ class ProduceApi:
             if log.producer_state.is_new(validation.header.producer_id) or limit.used + SEGMENT_BYTES > limit.maximum:
                 self._budget.admit_batch(log, validation.header, context.principal, context.client_id)
             if append.guard is None:
-                result = partition.append(append.records, acks=acks, validated=validation)
+                result = partition.append(append.records, acks=acks, validated=validation, is_urgent=False)
             else:
                 with log.transactions.use_guard(append.guard):
-                    result = partition.append(append.records, acks=acks, validated=validation)
+                    result = partition.append(append.records, acks=acks, validated=validation, is_urgent=False)
         except (PartitionError, StorageError, StateBudgetExceeded) as failure:
             self._reject(call, batch, append.records, failure)
             return
@@ -274,6 +274,8 @@ class ProduceApi:
 
     def _respond(self, call: ProduceCall) -> ProduceResult:
         context, unacknowledged = call.context, call.unacknowledged
+        for append in call.appends:  # only now, because a sync after each time slice would not end the request sooner
+            append.partition.acknowledgement.request_commit()
         if context.request_quotas is not None:
             context.request_quotas.record_produce(expects_response=call.acks != 0)
         if call.acks == 0:

@@ -32,6 +32,7 @@ from odradek.broker.coordinator.transaction.records import group_by_topic
 from odradek.broker.metadata.topic_names import check_topic_name
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.waiting import gather_inline
@@ -246,14 +247,14 @@ class PartitionTransactionsApi:
             partition.ensure_leader(leader_epoch)
             if is_manual:
                 partition.ensure_writable()
-            await self._marker_appender.write_marker(
-                tp,
+            transaction_marker = TransactionMarker(
                 marker.producer_id,
                 marker.producer_epoch,
                 is_commit=marker.transaction_result,
                 coordinator_epoch=marker.coordinator_epoch,
                 transaction_version=marker.transaction_version,
             )
+            await self._marker_appender.write_marker(tp, transaction_marker)
         except Exception as failure:
             return to_error_code(failure, context)
         if is_manual:

@@ -31,9 +31,9 @@ from odradek.broker.coordinator.transaction.records import group_by_topic
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.partition.errors import UnknownPartition
 from odradek.broker.partition.partition import TransactionMarker
-from odradek.broker.partition.transactions import VerifyPartitions
+from odradek.broker.partition.transactions import AppendedMarker, VerifyPartitions
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.broker.runtime.waiting import resolve
+from odradek.broker.runtime.waiting import MaybeAwaitable, resolve
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.add_partitions_to_txn import (
@@ -88,36 +88,20 @@ class MarkerRouter:
         self._sequences = count()
         self._batcher = PeerBatcher(tasks, self._send)
 
-    async def __call__(
-        self,
-        tp: TopicPartition,
-        producer_id: int,
-        producer_epoch: int,
-        *,
-        is_commit: bool,
-        coordinator_epoch: int,
-        transaction_version: int,
-    ) -> None:
-        """Write a marker like `LocalMarkerAppender.write_marker`. Errors of another broker are raised as ApiError."""
+    def __call__(self, tp: TopicPartition, marker: TransactionMarker) -> MaybeAwaitable[AppendedMarker | None]:
+        """See `LocalMarkerAppender.append_marker`. Errors of another broker are raised as ApiError."""
         partition = self._image().partition(tp)
         if partition is None:
             raise UnknownPartition(f"Partition {tp} was deleted.")
         if partition.leader == self._node_id:
-            await self._write_locally(
-                tp,
-                producer_id,
-                producer_epoch,
-                is_commit=is_commit,
-                coordinator_epoch=coordinator_epoch,
-                transaction_version=transaction_version,
-            )
-            return
-        marker = TransactionMarker(producer_id, producer_epoch, is_commit, coordinator_epoch, transaction_version)
-        code = await self._batcher.call(
-            partition.leader, (producer_id, tp), _MarkerWrite(marker, partition.leader_epoch), source=str(producer_id)
-        )
+            return self._write_locally(tp, marker)
+        return self._write_remotely(partition.leader, tp, _MarkerWrite(marker, partition.leader_epoch))
+
+    async def _write_remotely(self, node_id: int, tp: TopicPartition, write: _MarkerWrite) -> None:
+        producer_id = write.marker.producer_id
+        code = await self._batcher.call(node_id, (producer_id, tp), write, source=str(producer_id))
         if code is not ErrorCode.NONE:
-            raise ApiError(code or ErrorCode.NETWORK_EXCEPTION, f"broker {partition.leader} did not write a marker")
+            raise ApiError(code or ErrorCode.NETWORK_EXCEPTION, f"broker {node_id} did not write a marker")
 
     async def _send(
         self, node_id: int, writes: dict[tuple[int, TopicPartition], _MarkerWrite]

@@ -13,12 +13,14 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple
 
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
+from odradek.broker.partition.partition import TransactionMarker
+from odradek.broker.partition.transactions import AppendedMarker
 from odradek.broker.runtime.backoff import Backoff
-from odradek.broker.runtime.waiting import gather_inline
+from odradek.broker.runtime.waiting import MaybeAwaitable, catch, gather_inline, resolve
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.types import TopicPartition
@@ -31,20 +33,8 @@ LOG_INTERVAL_MS = 5_000
 """Per error code. The loss of a broker fails the markers of many transactions at the same time."""
 
 
-class MarkerAppender(Protocol):
-    """Has the leader of a partition append a marker, and waits until it is durable."""
-
-    async def __call__(
-        self,
-        tp: TopicPartition,
-        producer_id: int,
-        producer_epoch: int,
-        *,
-        is_commit: bool,
-        coordinator_epoch: int,
-        transaction_version: int,
-    ) -> None:
-        """Append the marker, raising a partition or storage error on failure."""
+MarkerAppender = Callable[[TopicPartition, TransactionMarker], MaybeAwaitable[AppendedMarker | None]]
+"""Has the leader of a partition append a marker. See `LocalMarkerAppender.append_marker`."""
 
 
 class ExponentialBackoff:
@@ -72,6 +62,12 @@ class ExponentialBackoff:
             await wakeup
         finally:
             handle.cancel()
+
+
+class _Completion(NamedTuple):
+    transactional_id: str
+    marker: TransactionMarker
+    is_cancelled: Callable[[], bool]
 
 
 class TransactionMarkerSender:
@@ -119,56 +115,70 @@ class TransactionMarkerSender:
             is_cancelled: Checked before each attempt.
 
         Returns:
-            False if it was cancelled before all markers were written.
+            False if it was cancelled.
         """
-        partitions = sorted(transaction.partitions)
-        write = partial(
-            self._write_with_retries,
-            transactional_id=transactional_id,
-            transaction=transaction,
+        marker = TransactionMarker(
+            producer_id=transaction.producer_id,
+            producer_epoch=transaction.producer_epoch,
+            is_commit=transaction.state is TransactionState.PREPARE_COMMIT,
             coordinator_epoch=coordinator_epoch,
-            is_cancelled=is_cancelled,
+            transaction_version=transaction.client_transaction_version,
         )
-        # All writes may wait at the same time, so that an offline partition does not delay the markers of the others.
-        return all(await gather_inline(map(write, partitions), max_suspended=len(partitions)))
-
-    async def _write_with_retries(
-        self,
-        tp: TopicPartition,
-        transactional_id: str,
-        transaction: TransactionMetadata,
-        coordinator_epoch: int,
-        is_cancelled: Callable[[], bool],
-    ) -> bool:
-        backoff = ExponentialBackoff(self._time_source)
-        while not is_cancelled():
-            if not self._partition_exists(tp):
-                return True  # The partition was deleted along with the transaction's records.
+        completion, partitions = _Completion(transactional_id, marker, is_cancelled), sorted(transaction.partitions)
+        # 1. All appends may wait at the same time, so that an offline partition does not delay the other markers.
+        appends = map(partial(self._append_or_retry, completion), partitions)
+        results: list[AppendedMarker | None] = await gather_inline(appends, max_suspended=len(partitions))
+        # 2. The local markers usually share a sync, so only the first one suspends.
+        retried = []
+        for tp, appended in zip(partitions, results, strict=True):
             try:
-                await self._append_marker(
-                    tp,
-                    transaction.producer_id,
-                    transaction.producer_epoch,
-                    is_commit=transaction.state is TransactionState.PREPARE_COMMIT,
-                    coordinator_epoch=coordinator_epoch,
-                    transaction_version=transaction.client_transaction_version,
-                )
-                return True
-            except Exception as error:  # The transaction cannot complete without the marker, so retry.
-                code = ErrorCode.for_exception(error)
-                if code is ErrorCode.INVALID_PRODUCER_EPOCH:
-                    # The partition rejects the marker's producer epoch as stale. This means that the marker was already
-                    # written before the coordinator restarted.
-                    return True
-                if self._failure_log.allow(self._time_source.now_ms(), code):
-                    logger.warning(
-                        "failed to write transaction marker, retrying transactional_id=%s partition=%s error=%s",
-                        transactional_id, tp, code.name,
-                        exc_info=error if code is ErrorCode.UNKNOWN_SERVER_ERROR else None,
-                    )  # fmt: skip
+                if appended is not None and appended.is_pending():
+                    await appended.wait()
+            except Exception as error:
+                if self._should_retry(completion, tp, error):
+                    retried.append(tp)
+        if retried:
+            await gather_inline(map(partial(self._retry, completion), retried), max_suspended=len(retried))
+        return not is_cancelled()
+
+    def _append_or_retry(self, completion: _Completion, tp: TopicPartition) -> MaybeAwaitable[AppendedMarker | None]:
+        return catch(Exception, partial(self._append, completion, tp), partial(self._on_append_failed, completion, tp))
+
+    def _on_append_failed(self, completion: _Completion, tp: TopicPartition, error: Exception) -> MaybeAwaitable[None]:
+        return self._retry(completion, tp) if self._should_retry(completion, tp, error) else None
+
+    def _append(self, completion: _Completion, tp: TopicPartition) -> MaybeAwaitable[AppendedMarker | None]:
+        if completion.is_cancelled() or not self._partition_exists(tp):
+            return None
+        return self._append_marker(tp, completion.marker)
+
+    async def _retry(self, completion: _Completion, tp: TopicPartition) -> None:
+        """Repeat a failed write until it succeeds, because the transaction cannot complete without the marker."""
+        backoff = ExponentialBackoff(self._time_source)
+        while True:
             self._backoffs[backoff] = None
             try:
                 await backoff.wait()
             finally:
-                self._backoffs.pop(backoff, None)
-        return False
+                del self._backoffs[backoff]
+            try:
+                appended: AppendedMarker | None = await resolve(self._append(completion, tp))
+                if appended is not None:
+                    await appended.wait()
+                return
+            except Exception as error:
+                if not self._should_retry(completion, tp, error):
+                    return
+
+    def _should_retry(self, completion: _Completion, tp: TopicPartition, error: Exception) -> bool:
+        """Log a failure and return True, unless it shows that the marker was written before the coordinator loaded."""
+        code = ErrorCode.for_exception(error)
+        if code is ErrorCode.INVALID_PRODUCER_EPOCH:
+            return False
+        if self._failure_log.allow(self._time_source.now_ms(), code):
+            logger.warning(
+                "failed to write transaction marker, retrying transactional_id=%s partition=%s error=%s",
+                completion.transactional_id, tp, code.name,
+                exc_info=error if code is ErrorCode.UNKNOWN_SERVER_ERROR else None,
+            )  # fmt: skip
+        return True

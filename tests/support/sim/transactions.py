@@ -17,6 +17,7 @@ from odradek.broker.coordinator.transaction.state import ProducerIdAndEpoch, Tra
 from odradek.broker.metadata.controller.producer_ids import ProducerIdBlock
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 from odradek.broker.network.route import RequestContext
+from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import TransactionConfig
@@ -66,16 +67,8 @@ class FakePartitions:
         self.stall: asyncio.Event | None = None
         self.attempts = 0
 
-    async def write(
-        self,
-        tp: TopicPartition,
-        producer_id: int,
-        producer_epoch: int,
-        *,
-        is_commit: bool,
-        coordinator_epoch: int,
-        transaction_version: int,
-    ) -> None:
+    async def write(self, tp: TopicPartition, marker: TransactionMarker) -> None:
+        producer_id, producer_epoch, is_commit, coordinator_epoch, transaction_version = marker
         self.attempts += 1
         if self.stall is not None:
             await self.stall.wait()
@@ -84,8 +77,7 @@ class FakePartitions:
         known_epoch = self._epoch(tp, producer_id)
         if producer_epoch <= known_epoch if transaction_version >= 2 else producer_epoch < known_epoch:
             raise InvalidProducerEpoch("the producer epoch of the marker is stale")
-        marker = WrittenMarker(producer_id, producer_epoch, is_commit, coordinator_epoch)
-        self.logs.setdefault(tp, []).append(marker)
+        self.logs.setdefault(tp, []).append(WrittenMarker(producer_id, producer_epoch, is_commit, coordinator_epoch))
 
     def produce(self, tp: TopicPartition, data: WrittenData) -> bool:
         """Append a batch as a producer does; False when it is fenced."""

@@ -77,7 +77,7 @@ async def test_an_unawaited_coordinator_write_is_durable_within_100_ms(node):
     partition = await node.create_topic()
     for end_offset in (2, 3):
         advance_loop_time(0)
-        partition.append(batch(), acks=1, origin=AppendOrigin.COORDINATOR)
+        partition.append(batch(), acks=1, origin=AppendOrigin.COORDINATOR, is_urgent=False)
         assert partition.can_acknowledge(end_offset, 1)
         advance_loop_time(0.1)
         await node.wait_for_acknowledgement(partition)
@@ -251,7 +251,7 @@ async def test_an_idle_journal_does_no_io(node):
 
 async def test_a_clean_shutdown_completes_pending_appends_and_deletes_the_journal(node):
     partition = await node.create_topic()
-    partition.append(batch(), acks=1, origin=AppendOrigin.COORDINATOR)
+    partition.append(batch(), acks=1, origin=AppendOrigin.COORDINATOR, is_urgent=False)
     await node.disk.close()
     assert partition.log.high_watermark == 2 and node.list_files()
     await node.produce(partition)  # as a coordinator may, because it stops later

@@ -11,7 +11,7 @@ from odradek.broker.mirror import log as mirror_log
 from odradek.broker.mirror.log import MirrorLogs, ReservationNeeded
 from odradek.broker.partition.errors import NotLeader
 from odradek.broker.partition.partition import TransactionMarker
-from odradek.broker.partition.transactions import append_marker
+from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.executors import Executors
 from odradek.config.views import LogConfig
 from odradek.storage.errors import CorruptRecord, InvalidRecord
@@ -182,7 +182,9 @@ async def test_reservation_precedes_the_append(mirror, epoch, producer_id):
 async def test_only_sealing_ends_a_copied_transaction(mirror):
     partition, log = mirror.partition, mirror.log
     mirror.append(producer_batch(4, 1, attributes=TRANSACTIONAL))
-    await append_marker(mirror.host.manager, partition.tp, TransactionMarker(PRODUCER_ID, 3, True, 0, 0))
+    await LocalMarkerAppender(mirror.host.manager).write_marker(
+        partition.tp, TransactionMarker(PRODUCER_ID, 3, True, 0, 0)
+    )
     assert (log.last_stable_offset, log.log_end_offset) == (4, 5)
     assert await mirror.logs.seal([partition]) == {partition: 6}
     await mirror.promote()

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from unittest.mock import Mock
 
 import pytest
 
-from odradek.broker.partition.errors import NotLeader, UnknownPartition
+from odradek.broker.coordinator.transaction.markers import TransactionMarkerSender
+from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
+from odradek.broker.partition.errors import NotLeader, PartitionOffline, UnknownPartition
 from odradek.broker.partition.partition import READ_COMMITTED, READ_UNCOMMITTED, Partition, TransactionMarker
-from odradek.broker.partition.transactions import LocalMarkerAppender, append_marker
+from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import CONTROL_BIT, TRANSACTIONAL_BIT, iter_batches
 from odradek.protocol.records.builder import build_batch
@@ -48,14 +51,7 @@ async def end_transaction(
     appender: LocalMarkerAppender, tp: TopicPartition = T0, *, commit: bool = True, epoch: int = 0,
     coordinator_epoch: int = 1, version: int = 0, producer_id: int = PID,
 ) -> None:  # fmt: skip
-    await appender.write_marker(
-        tp,
-        producer_id,
-        epoch,
-        is_commit=commit,
-        coordinator_epoch=coordinator_epoch,
-        transaction_version=version,
-    )
+    await appender.write_marker(tp, TransactionMarker(producer_id, epoch, commit, coordinator_epoch, version))
 
 
 def lso_and_high_watermark(partition: Partition) -> tuple[int, int]:
@@ -185,7 +181,7 @@ async def test_abort_is_visible_immediately_but_acknowledged_after_a_flush(
     hosted.recording_disk.completes_flushes = False
     partition, appender = hosted.create("t"), LocalMarkerAppender(hosted.manager)
     if has_handler:
-        appender.register_handler("t", lambda index, marker: append_marker(hosted.manager, T0, marker))
+        appender.register_handler("t", lambda index, marker: partition.append_marker(marker))
     append(partition, b"committed")
     await end_transaction(appender)
     assert not hosted.recording_disk.requests
@@ -217,3 +213,31 @@ async def test_abort_stops_waiting_for_its_flush_when_the_log_is_moved_or_delete
     hosted.delete("t")
     with pytest.raises(UnknownPartition):
         await asyncio.wait_for(abort, 30)
+
+
+async def test_one_task_waits_for_all_markers_and_repeats_only_those_that_fail(hosted: PartitionHost) -> None:
+    hosted.recording_disk.completes_flushes = False
+    hosted.create("t", partitions=3)
+    first, failing, last = partitions = list(hosted.manager)
+    sender = TransactionMarkerSender(LocalMarkerAppender(hosted.manager).append_marker, bool, Mock(now_ms=int))
+    transaction = TransactionMetadata(
+        producer_id=PID,
+        producer_epoch=0,
+        timeout_ms=1,
+        updated_ms=0,
+        state=TransactionState.PREPARE_ABORT,
+        partitions=frozenset(partition.tp for partition in partitions),
+    )
+    other_tasks, task = asyncio.all_tasks(), asyncio.create_task(sender.send("x", transaction, 0, lambda: False))
+    await settle()
+    assert asyncio.all_tasks() - other_tasks == {task} and len(hosted.recording_disk.requests) == 3
+    failing.acknowledgement.fail(PartitionOffline("t-1"))
+    for partition in (last, first):
+        partition.acknowledgement.on_flushed(1)
+    await settle()
+    failing.acknowledgement.attach(failing.log)
+    sender.retry_now()
+    await settle()
+    assert [partition.log.log_end_offset for partition in partitions] == [1, 2, 1] and not task.done()
+    failing.acknowledgement.on_flushed(2)
+    assert await asyncio.wait_for(task, 30)

@@ -13,7 +13,7 @@ from odradek.broker.api.routes import build_handler_table
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi
 from odradek.broker.cluster.peers.transactions import MarkerRouter
 from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
-from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.partition import Partition, TransactionMarker
 from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.waiting import resolve
@@ -265,7 +265,7 @@ async def test_forged_sequences_do_not_block_the_markers_of_a_broker(
         rng=SeededRng(1),
     )
     for count in range(1, 4):
-        await router(harness.partition.tp, PRODUCER_ID, 0, is_commit=True, coordinator_epoch=0, transaction_version=0)
+        await router(harness.partition.tp, TransactionMarker(PRODUCER_ID, 0, True, 0, 0))
         assert harness.partition.log.log_end_offset == count
         for token in range(5 * count):  # includes every node id and broker epoch, and then evicts the broker's token
             await harness.call(WriteTxnMarkersRequest(sender_token=token, sequence=2**63 - 1), 2)
