@@ -29,16 +29,24 @@ from odradek.storage.env.disk import STALL_POLL_INTERVAL_S
 from odradek.storage.env.fs import Buffer, FileSystem
 from odradek.storage.env.threads import BlockingQueue
 from odradek.storage.errors import StorageFailure
-from odradek.storage.journal.files import ENTRY_HEADER, JournalFile, get_frame_bytes, get_max_file_bytes
+from odradek.storage.journal.files import (
+    ENTRY_HEADER,
+    JournalFile,
+    create_frame,
+    get_max_file_bytes,
+    round_up_to_blocks,
+)
 
 MAX_BATCH_BYTES = 256 * 1024
 """Writing a larger batch twice costs more than a sync of its own."""
 MAX_BUFFER_BYTES: Final = 8 * 1024 * 1024
-MAX_DELAYED_BYTES: Final = 256 * 1024
+MAX_DELAYED_BYTES = 256 * 1024
 """A larger buffer is written even if no commit was requested."""
 MAX_DELAY_S: Final = 0.05
 """How long an append stays in the buffer if neither a response nor a consumer depends on it."""
-CHECKPOINT_CONCURRENCY: Final = 4
+MAX_CHECKPOINT_CONCURRENCY: Final = 4
+CONCURRENT_CHECKPOINT_BYTES: Final = 4 * 1024 * 1024
+"""Large flushes run one at a time, because the disk queues the journal's writes behind them."""
 SLOW_SYNC_S: Final = 0.02
 SLOW_SYNC_COUNT: Final = 100
 """The warning is logged once, when the slow syncs of some period outnumber the fast ones by this count."""
@@ -90,7 +98,7 @@ class Journal:
         self._on_failure = on_failure
         self._next_generation = first_generation
         self._sequence = 0
-        self._buffer = bytearray()
+        self._buffer = create_frame()
         self._end_offsets: dict[Partition, int] = {}  # of the entries in the buffer
         self._is_commit_requested = False
         self._timer: asyncio.TimerHandle | None = None
@@ -136,9 +144,10 @@ class Journal:
                 asyncio.get_running_loop().call_soon(self._start_write)
 
     def _start_write(self) -> None:
-        payload, end_offsets = self._buffer, self._end_offsets
-        self._buffer, self._end_offsets, self._is_commit_requested = bytearray(), {}, False
-        generation = self._writing = self._find_space(get_frame_bytes(len(payload)))
+        frame, end_offsets = self._buffer, self._end_offsets
+        frame_bytes = round_up_to_blocks(len(frame))
+        self._buffer, self._end_offsets, self._is_commit_requested = create_frame(), {}, False
+        generation = self._writing = self._find_space(frame_bytes)
         if generation is None:
             _flush_instead(end_offsets)
             return
@@ -146,8 +155,8 @@ class Journal:
         if self._writes is None:
             self._writes = self._disk.threads.create_queue()
             self._disk.threads.start("journal", partial(_run_calls, self._writes))
-        write = partial(generation.file.write, payload, generation.position, self._sequence)
-        on_done = partial(self._on_written, generation, len(payload), end_offsets)
+        write = partial(generation.file.write, frame, generation.position, self._sequence)
+        on_done = partial(self._on_written, generation, frame_bytes, end_offsets)
         self._writes.put(partial(self._write, write, asyncio.get_running_loop(), on_done))
 
     def _find_space(self, frame_bytes: int) -> _Generation | None:
@@ -189,13 +198,13 @@ class Journal:
     def _on_written(
         self,
         generation: _Generation,
-        payload_bytes: int,
+        frame_bytes: int,
         end_offsets: dict[Partition, int],
         failure: StorageFailure | None,
         seconds: float,
     ) -> None:
         if failure is None:
-            generation.position += get_frame_bytes(payload_bytes)
+            generation.position += frame_bytes
             self._sequence += 1
             self._warn_if_slow(seconds)
             for partition, end_offset in end_offsets.items():
@@ -261,7 +270,9 @@ class Journal:
         if sealed is None:
             return
         flushes = map(self._flush_log, sealed.end_offsets.keys(), sealed.end_offsets.values())
-        is_flushed = all(await gather_inline(flushes, max_suspended=CHECKPOINT_CONCURRENCY))
+        bytes_per_log = 1 + sealed.position // len(sealed.end_offsets)
+        concurrency = min(1 + CONCURRENT_CHECKPOINT_BYTES // bytes_per_log, MAX_CHECKPOINT_CONCURRENCY)
+        is_flushed = all(await gather_inline(flushes, max_suspended=concurrency))
         while self._writing is sealed and self._is_responding():  # noqa: ASYNC110 - a stall sets no event
             await asyncio.sleep(STALL_POLL_INTERVAL_S)
         if not is_flushed or not self._is_responding():
@@ -307,4 +318,4 @@ def _flush_instead(end_offsets: dict[Partition, int]) -> None:
 def _run_calls(calls: BlockingQueue[Callable[[], None] | None]) -> None:
     while (call := calls.get()) is not None:
         call()
-        call = None  # frees the payload while the thread is idle
+        call = None  # frees the frame while the thread is idle

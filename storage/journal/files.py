@@ -79,9 +79,13 @@ def get_max_journal_bytes(space_bytes: int) -> int:
     return 2 * (file_bytes + min(PREWRITE_BYTES, file_bytes))
 
 
-def get_frame_bytes(payload_bytes: int) -> int:
+def create_frame() -> bytearray:
+    """Return a buffer to which entries can be added. It has space for the header, so that a write need not copy it."""
+    return bytearray(_FRAME_HEADER_BYTES)
+
+
+def round_up_to_blocks(size: int) -> int:
     """Return the space that a frame takes in a file."""
-    size = _FRAME_HEADER_BYTES + payload_bytes
     return size + -size % BLOCK_BYTES
 
 
@@ -102,21 +106,22 @@ class JournalFile:
         self._file: File | None = None
         self._size_bytes = 0
 
-    def write(self, payload: bytearray, position: int, sequence: int) -> None:
-        """Write and sync one frame.
+    def write(self, frame: bytearray, position: int, sequence: int) -> None:
+        """Complete a buffer from `create_frame` in place, and write and sync it.
 
         Raises:
             StorageFailure: If it is transient, the position and the sequence number can be used again.
         """
-        fields = _FRAME_FIELDS.pack(self._generation, sequence, len(payload))
-        header = crc32c(payload, crc32c(fields)).to_bytes(_CRC_BYTES, "big") + fields
-        size = get_frame_bytes(len(payload))
+        _FRAME_FIELDS.pack_into(frame, _CRC_BYTES, self._generation, sequence, len(frame) - _FRAME_HEADER_BYTES)
+        frame[:_CRC_BYTES] = crc32c(memoryview(frame)[_CRC_BYTES:]).to_bytes(_CRC_BYTES, "big")
+        size = round_up_to_blocks(len(frame))
         try:
             file = self._file or self._open()
             if position + size > self._size_bytes:
                 self._ensure_space(position + size)
                 size += min(PREWRITE_BYTES, position) if size < PREWRITE_BYTES else 0
-            file.write_at(b"".join((header, payload, bytes(size - len(header) - len(payload)))), position)
+            frame += bytes(size - len(frame))
+            file.write_at(frame, position)
             self._size_bytes = max(self._size_bytes, position + size)
             file.sync()
         except OSError as error:
@@ -193,5 +198,5 @@ class JournalReader:
                 continue
             self.is_damaged |= position > 0 if self._next_sequence is None else sequence > self._next_sequence
             self._next_sequence = sequence + 1
-            position += get_frame_bytes(size)
+            position += round_up_to_blocks(len(header) + size)
             yield memoryview(payload)

@@ -11,7 +11,7 @@ import pytest
 from odradek import _platform
 from odradek.broker.background.log_io import FsyncMetrics
 from odradek.storage.env.posix import PosixFileSystem
-from odradek.storage.journal.files import BLOCK_BYTES, JournalFile
+from odradek.storage.journal.files import BLOCK_BYTES, JournalFile, create_frame
 
 
 class SlowDisk:
@@ -57,7 +57,7 @@ def test_each_journal_write_is_recorded(tmp_path: Path) -> None:
     metrics.register_dirs((str(tmp_path),))
     with closing(JournalFile(PosixFileSystem(metrics.run), str(tmp_path), generation=1)) as file:
         for sequence in range(10):
-            file.write(bytearray(b"entry"), sequence * BLOCK_BYTES, sequence)
+            file.write(create_frame() + b"entry", sequence * BLOCK_BYTES, sequence)
     assert sum(metrics.latency_by_dir[str(tmp_path)].counts) == 10 + 1  # the directory is synced once
 
 

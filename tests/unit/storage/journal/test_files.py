@@ -14,8 +14,9 @@ from odradek.storage.journal.files import (
     ENTRY_HEADER,
     JournalFile,
     JournalReader,
-    get_frame_bytes,
+    create_frame,
     list_journal_files,
+    round_up_to_blocks,
 )
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 
@@ -27,8 +28,8 @@ FS = PosixFileSystem()
 def write_frames(file: JournalFile, sequences: range, synced: list[int], size: int = 10) -> None:
     """Write frames of one entry, whose offset is the frame's sequence number."""
     for index, sequence in enumerate(sequences):
-        payload = bytearray(ENTRY_HEADER.pack(bytes(16), 0, sequence, 0, 0, size) + b"v" * size)
-        file.write(payload, index * get_frame_bytes(len(payload)), sequence)
+        frame = create_frame() + ENTRY_HEADER.pack(bytes(16), 0, sequence, 0, 0, size) + b"v" * size
+        file.write(frame, index * round_up_to_blocks(len(frame)), sequence)
         synced.append(sequence)
 
 

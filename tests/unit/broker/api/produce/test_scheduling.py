@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -55,6 +56,17 @@ async def test_bulk_producer_yields_after_each_time_slice(server, peer, batches_
     assert end_offsets == set(range(0, 41, 4))
     await peer.exchange()
     assert peer.results == [(0, offset) for offset in range(40)]
+
+
+@pytest.mark.parametrize("acks", [0, 1, -1])
+async def test_journal_commit_is_requested_after_the_last_time_slice(server, peer, acks):
+    partition, end_offsets = server.host.manager.get("plain", 0), set()
+    journal = Mock(request_commit=lambda: end_offsets.add(partition.log.log_end_offset))
+    server.host.disk.get_journal = lambda disk: journal
+    partition.reconfigure(LogConfig(journal_enable=True))
+    server.append_ns = TIME_SLICE_NS
+    await peer.exchange(produce("plain", "plain", "plain", acks=acks))
+    assert end_offsets == {3}
 
 
 @pytest.mark.parametrize("size", [8000, SHARED_BUFFER_BYTES], ids=["shared buffer", "pooled buffer"])
