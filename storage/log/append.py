@@ -64,7 +64,6 @@ from odradek.storage.errors import (
 from odradek.storage.log.producer_replay import apply_appended_batch, read_txn_marker
 from odradek.storage.log.state import LogState
 from odradek.storage.log.validator import ValidatedBatch, validate
-from odradek.storage.producers.snapshot import snapshot_path
 from odradek.storage.producers.state import MANY_PRODUCERS, BatchMetadata
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, BatchLocation
 from odradek.storage.segment.log_file import ProducerBatchFilter, has_valid_crc, parse_header_any_magic
@@ -282,8 +281,6 @@ def roll(state: LogState, new_base_offset: int, *, end_offset: int | None = None
             # Record this segment's files for the next flush, which would otherwise skip them if the recovery point is
             # already at the end of the segment.
             state.unsynced_files += active.file_paths()
-            if state.config.remote_storage_enable:  # uploaded with the segment
-                state.unsynced_files.append(snapshot_path(state.path, new_base_offset))
     except OSError:
         # The old segment may be partly sealed, so the next append must repeat the roll.
         active.is_active = active.is_index_full = True

@@ -54,7 +54,6 @@ from odradek.storage.producers.snapshot import (
     filter_snapshot_offsets,
     read_open_txns,
     remove_stray_snapshots,
-    snapshot_path,
 )
 from odradek.storage.producers.times import NO_TIMES, decode_times
 from odradek.storage.segment.damage import MAX_EPOCH
@@ -596,8 +595,6 @@ def _recover_and_replay(
     """
     producers, epochs = state.producers, state.epochs
     state.take_boundary_snapshot(segment.base_offset)
-    if state.config.remote_storage_enable:
-        state.unsynced_files.append(snapshot_path(state.path, segment.base_offset))
     aborted_txns: list[AbortedTxn] = []
 
     def on_batch(header: BatchHeader, batch: memoryview) -> None:

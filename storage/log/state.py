@@ -23,7 +23,7 @@ from odradek.storage.errors import OffsetInRemoteTier
 from odradek.storage.log.deletion_queue import FileDeletionQueue
 from odradek.storage.log.leader_epoch_cache import LeaderEpochCache
 from odradek.storage.log.page_cache import PageCacheBudget
-from odradek.storage.producers.snapshot import take_snapshot
+from odradek.storage.producers.snapshot import snapshot_path, take_snapshot
 from odradek.storage.producers.state import MANY_PRODUCERS, ProducerStateManager
 from odradek.storage.producers.times import NO_TIMES
 from odradek.storage.remote.metadata import RemoteLog
@@ -197,7 +197,7 @@ class LogState(LocalLog):
         return segment
 
     def take_boundary_snapshot(self, base_offset: int) -> None:
-        """Write the producer snapshot at the start of a segment. Loading replaces a partial one, so it is not fsynced.
+        """Write the producer snapshot at the start of a segment. The next flush fsyncs it.
 
         A log with many producers skips snapshots that follow each other closely, because they would take most of the
         broker's time and far more space than the records. Recovery then replays from an earlier snapshot.
@@ -211,6 +211,7 @@ class LogState(LocalLog):
                 return
             self.large_snapshot_ms = now_ms
         take_snapshot(self.fs, self.path, self.producers, sync=False)
+        self.unsynced_files.append(snapshot_path(self.path, base_offset))
 
     def forget_roll_markers(self, end_offsets: Collection[int]) -> None:
         """Drop the roll markers whose files have been removed."""

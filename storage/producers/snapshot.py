@@ -179,7 +179,7 @@ def truncate_and_reload(
         try:
             entries = decode_snapshot(fs.read_file(path))
         except CorruptSnapshot as error:
-            # This is routine after a power failure, because a roll does not fsync its snapshot.
+            # This is routine after a power failure between a roll and its flush.
             logger.info("replaying log instead of producer snapshot path=%s reason=%s", path, error)
             fs.unlink(path)
             continue

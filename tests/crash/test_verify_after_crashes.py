@@ -21,7 +21,7 @@ STEPS = 90
 SHUTDOWN_WEIGHT = 8.0
 # Compaction and replication leave gaps that verify cannot account for, and only followers truncate durable data.
 EXCLUDED_STEPS = (log_cleaning.clean, log_steps.replicate, log_steps.truncate, log_steps.truncate_fully)
-# A gap remains if a segment's tail was lost but the next segment survived. Snapshots are not synced. The last time
+# A gap remains if a segment's tail was lost but the next segment survived. Snapshots may be unsynced. The last time
 # index entry can be lost below the recovery point, where recovery does not check.
 EXPECTED_FINDINGS = ("segment-gap", "snapshot", "timeindex-incomplete")
 # Even a clean shutdown leaves files for startup to remove, and sequence gaps from earlier crashes persist.

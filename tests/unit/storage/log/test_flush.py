@@ -101,7 +101,7 @@ def test_roll_invokes_callback_and_flushes_only_sealed_segment(open_log, synced)
     assert plan.has_sealed_segments
     assert log.recovery_point == 2
     assert "00000000000000000000.log" in synced
-    assert not [name for name in synced if name.startswith("00000000000000000002")]
+    assert [name for name in synced if name.startswith("00000000000000000002")] == ["00000000000000000002.snapshot"]
     log.flush()
     assert log.recovery_point == 3
     assert "00000000000000000002.log" in synced
