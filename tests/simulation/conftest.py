@@ -11,7 +11,8 @@ from tests.simulation.scenario import Options, Scenario
 from tests.simulation.simulation import Simulation
 
 SHOWN_EVENT_COUNT = 150
-PLANTED_BUG_SEEDS = range(1, 13)
+PLANTED_BUG_SEEDS = range(1, 41)
+"""A search ends at its first hit. Some bugs show in only one seed of six, and which ones changes with the code."""
 
 
 @pytest.fixture(scope="session")

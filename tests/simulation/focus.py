@@ -63,5 +63,5 @@ FOCUSES = {
     "share-groups": Focus((0, 0, 0, 2), OUTAGES, ("share",)),
     "expiry": Focus((0, 0, 0, 1), CRASHES, ("retention", "retention", "compaction", "scheduled")),
     "metadata": Focus((0,), CRASHES, ("administration",)),
-    "journal": Focus((0,), (*CRASHES, "full-disk", "slow-disk"), ("journal",)),
+    "journal": Focus((0,), (*CRASHES, "power-failure-during-sync", "full-disk", "slow-disk"), ("journal",)),
 }

@@ -9,7 +9,7 @@ import pytest
 
 from odradek.broker.background import journal
 from odradek.broker.background.journal import Journal
-from odradek.storage.journal import replay
+from odradek.storage.journal import files, replay
 from odradek.storage.journal.files import JournalReader
 from tests.simulation.runner import REAL_TIMEOUT_S
 from tests.simulation.scenario import SHORT_DURATION_S, Options
@@ -34,6 +34,7 @@ def checkpoint_without_flushing() -> None:
         return True
 
     Journal._flush_log = flush_log
+    files.MAX_FILE_BYTES = 2 * files.BLOCK_BYTES  # for frequent checkpoints
 
 
 def replay_by_topic_name() -> None:
@@ -64,5 +65,6 @@ BUGS = [
 def test_a_planted_bug_is_found(
     find_bug: Callable[..., None], plant: Callable[[], None], workload: str, violation: str
 ) -> None:
-    faults = ["power-failure-after-response"]
+    needs_slow_sync = plant is acknowledge_when_the_write_starts
+    faults = ["power-failure-during-sync" if needs_slow_sync else "power-failure-after-response"]
     find_bug(plant, Options(0, [workload], faults, 2 * SHORT_DURATION_S, ["journal"]), violation)

@@ -23,11 +23,19 @@ CRASH_MARKERS = (
 )
 """Parts of an operation's name or path. Counting starts at such an operation, because most are ordinary appends."""
 RESPONSE_TIMEOUT_S = 4.0
+SYNC_STALL_S = 0.04
+"""Long enough for a response to leave, but within the time that `UnsyncedWrite` allows for a sync."""
 READ_ONLY_API_PREFIXES = ("describe_", "fetch", "find_", "list_", "metadata", "read_")
 
 
 async def crash_at_file_operation(
-    node: Node, crash: Callable[[], None], marker: str, count: int, timeout_s: float = CRASH_POINT_TIMEOUT_S
+    node: Node,
+    crash: Callable[[], None],
+    marker: str,
+    count: int,
+    timeout_s: float = CRASH_POINT_TIMEOUT_S,
+    *,
+    stall_s: float = 0.0,
 ) -> str | None:
     """Call `crash` just before a change of the node's disks.
 
@@ -36,6 +44,7 @@ async def crash_at_file_operation(
         crash: Ends the broker's process.
         marker: Counting starts at the first operation whose path, followed by a space and its name, contains it.
         count: The number of operations that still complete.
+        stall_s: How long the prevented operation blocks before the crash, while the other threads continue.
 
     Returns:
         The prevented operation, or None if the process has exited or has not reached it in time.
@@ -48,6 +57,10 @@ async def crash_at_file_operation(
         if marker in f"{path} {operation}":
             marker, count = "", count - 1
             if count == -1:
+                if stall_s:
+                    kernel.sleep(stall_s)
+                    if exited.is_set():
+                        return
                 prevented = f"{operation} {path}"
                 kernel.call_later(0, crash)  # a thread cannot finish killing its own process
 
@@ -183,6 +196,32 @@ class PowerFailureAfterResponse(NodeFault, _LosesUnsyncedWrites):
         self.record(f"{node.name} after {response.result() if response.done() else 'no response'}")
         node.power_off()
         await asyncio.sleep(0.05 * 20 ** self.rng.random())
+        node.power_on()
+
+
+class PowerFailureDuringSync(PowerFailureAfterResponse):
+    """The power fails during a slow sync of the journal, which reveals a response that has not waited for the sync."""
+
+    name = "power-failure-during-sync"
+
+    def __init__(self, scenario: Scenario) -> None:
+        super().__init__(scenario)
+        self.probability = 0.0  # the journal focus selects it
+
+    def is_applicable(self) -> bool:
+        return self.scenario.topology.cluster_size == 0
+
+    async def _interrupt(self, node: Node) -> None:
+        has_journal = node.properties.get("odradek.log.journal.enable") != "false"
+        marker = ".journal sync" if has_journal else ".log sync"
+        operation = node.is_running and await crash_at_file_operation(
+            node, node.power_off, marker, 0, RESPONSE_TIMEOUT_S, stall_s=SYNC_STALL_S
+        )
+        if operation:
+            self.record(f"{node.name} during {operation}")
+        else:
+            node.power_off()
+        await asyncio.sleep(0.05)
         node.power_on()
 
 
