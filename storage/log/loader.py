@@ -264,7 +264,7 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         is_metadata_log = state.tp.topic == CLUSTER_METADATA_TOPIC  # a snapshot may have its records
         if end_offset > parameters.log_start_offset and not is_metadata_log:
             raise CorruptRecord(f"all segments are missing: path={state.path} log_end_offset={end_offset}")
-    segments_to_recover = _load_segments(state, files, parsed_names)  # pass 3
+    segments_to_recover = _load_segments(state, parameters, files, parsed_names)  # pass 3
     state.may_have_been_compacted = _may_have_been_compacted(state, parameters)
     # The log start checkpoint has no checksum. DeleteRecords does not flush, so a start above the log end is valid if a
     # power failure can have removed the records below it, and impossible if all of them had been flushed.
@@ -431,7 +431,10 @@ def _check_non_regular_files(state: LogState, entries: Sequence[DirEntry]) -> No
 
 
 def _load_segments(
-    state: LogState, entries: Mapping[str, DirEntry], parsed_names: Mapping[str, SegmentFileName]
+    state: LogState,
+    parameters: LoadParameters,
+    entries: Mapping[str, DirEntry],
+    parsed_names: Mapping[str, SegmentFileName],
 ) -> list[LogSegment]:
     """Add the listed segments to the log, remove orphaned indexes and return the segments that need recovery.
 
@@ -453,7 +456,7 @@ def _load_segments(
         segment
         for segment in state.segments
         if (segment.log.size and segment_file_name(segment.base_offset, INDEX_SUFFIX) not in entries)
-        or not _has_usable_txn_index(segment)
+        or not _has_usable_txn_index(state, parameters, segment)
     ]
 
 
@@ -468,11 +471,14 @@ def _load_segment(state: LogState, base_offset: int, entries: Mapping[str, DirEn
     return segment
 
 
-def _has_usable_txn_index(segment: LogSegment) -> bool:
+def _has_usable_txn_index(state: LogState, parameters: LoadParameters, segment: LogSegment) -> bool:
     try:
         segment.txn_index.sanity_check()
     except CorruptIndex as error:
-        logger.warning("recovering segment path=%s reason=%s", error.path, error.reason)
+        if parameters.had_clean_shutdown or segment not in _tail_segments_to_check(state, parameters):
+            logger.warning("recovering segment path=%s reason=%s", error.path, error.reason)
+        else:  # routine after a power failure
+            logger.info("recovering segment path=%s reason=the transaction index was not flushed", error.path)
         return False
     return True
 

@@ -370,7 +370,7 @@ def transactional_log(open_log):
 
 
 @pytest.mark.parametrize("recovery_point", [0, 10**6])
-def test_lost_transaction_indexes_are_rebuilt(open_log, recovery_point):
+def test_lost_transaction_indexes_are_rebuilt(open_log, caplog, recovery_point):
     log = transactional_log(open_log)
     end = log.log_end_offset
     expected = log.transactions.collect_aborted(0, end)
@@ -385,9 +385,12 @@ def test_lost_transaction_indexes_are_rebuilt(open_log, recovery_point):
             file.write(bytes(34))
     with open(os.path.join(log.path, indexes[1]), "r+b") as file:
         file.truncate(10)
+    caplog.clear()
     reopened_log = open_log(recovery_point=recovery_point, high_watermark=end, **SMALL_SEGMENTS)
     assert reopened_log.transactions.collect_aborted(0, end) == expected
     assert reopened_log.last_stable_offset == end - 1
+    has_warning = any(each.levelname == "WARNING" and ".txnindex" in each.message for each in caplog.records)
+    assert has_warning == (recovery_point > 0)  # an unflushed index is routine
 
 
 @pytest.mark.parametrize("clean", [True, False])
