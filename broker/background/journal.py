@@ -40,7 +40,7 @@ from odradek.storage.journal.files import (
 MAX_BATCH_BYTES = 256 * 1024
 """Writing a larger batch twice costs more than a sync of its own."""
 MAX_BUFFER_BYTES: Final = 8 * 1024 * 1024
-MAX_DELAYED_BYTES = 256 * 1024
+MAX_DELAYED_BYTES: Final = 1024 * 1024
 """A larger buffer is written even if no commit was requested."""
 MAX_DELAY_S: Final = 0.05
 """How long an append stays in the buffer if neither a response nor a consumer depends on it."""

@@ -19,7 +19,7 @@ def expedite_writes(pending: dict[Partition, PendingAppends], acks: int) -> bool
     """Try to write a request's unacknowledged appends now, which is faster than delaying its response.
 
     Returns:
-        Whether all of them have succeeded.
+        Whether all of them have succeeded. Those before the first one that has not are removed from `pending`.
     """
     queues: list[IoQueue] = []
     for partition in pending:
@@ -27,10 +27,11 @@ def expedite_writes(pending: dict[Partition, PendingAppends], acks: int) -> bool
         if queue is not None and queue not in queues:
             queues.append(queue)
             queue.expedite()
-    for partition, appends in pending.items():
-        end_offset = appends.end_offset
+    for partition in list(pending):
+        end_offset = pending[partition].end_offset
         if not partition.can_acknowledge(end_offset, acks) or _find_failure(partition, end_offset, acks) is not None:
             return False
+        del pending[partition]
     return True
 
 
