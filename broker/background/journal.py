@@ -44,6 +44,10 @@ MAX_DELAYED_BYTES: Final = 1024 * 1024
 """A larger buffer is written even if no commit was requested."""
 MAX_DELAY_S: Final = 0.05
 """How long an append stays in the buffer if neither a response nor a consumer depends on it."""
+MIN_COMMIT_DELAY_S: Final = 0.0005
+MAX_COMMIT_DELAY_S: Final = 0.005
+COMMIT_DELAY_FRACTION: Final = 0.25
+"""Of the time that a sync takes. See `Journal._delay_next_write`."""
 MAX_CHECKPOINT_CONCURRENCY: Final = 4
 CONCURRENT_CHECKPOINT_BYTES: Final = 4 * 1024 * 1024
 """Large flushes run one at a time, because the disk queues the journal's writes behind them."""
@@ -102,6 +106,9 @@ class Journal:
         self._end_offsets: dict[Partition, int] = {}  # of the entries in the buffer
         self._is_commit_requested = False
         self._timer: asyncio.TimerHandle | None = None
+        self._commit_delay: asyncio.TimerHandle | None = None
+        self._entry_count = self._written_entry_count = self._expected_entry_count = 0
+        self._previous_sync_s = 0.0
         self._writes: BlockingQueue[Callable[[], None] | None] | None = None
         self._writing: _Generation | None = None  # has a write in flight
         self._active: _Generation | None = None
@@ -126,7 +133,11 @@ class Journal:
         )
         buffer += batch
         self._end_offsets[partition] = end_offset
+        self._entry_count += 1
+        if self._entry_count == self._expected_entry_count:
+            self._end_commit_delay()
         if len(buffer) > MAX_DELAYED_BYTES:
+            self._end_commit_delay()
             self.request_commit()
         elif self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(MAX_DELAY_S, self._on_timer)
@@ -140,13 +151,35 @@ class Journal:
         """See `PartitionWal`."""
         if not self._is_commit_requested and self._end_offsets:
             self._is_commit_requested = True
-            if self._writing is None:  # the other requests of this event loop iteration share the write
-                asyncio.get_running_loop().call_soon(self._start_write)
+            self._schedule_write()
+
+    def _schedule_write(self) -> None:
+        if self._is_commit_requested and self._writing is None and self._commit_delay is None:
+            asyncio.get_running_loop().call_soon(self._start_write)  # shared by the requests of this loop iteration
+
+    def _delay_next_write(self, sync_s: float) -> None:
+        """On a slow disk, wait briefly for the clients that a write has acknowledged, like PostgreSQL's commit_delay.
+
+        Otherwise their next appends would just miss a write, and wait for two syncs. The delay ends after as many
+        appends as were acknowledged, so that a single synchronous producer is not delayed.
+        """
+        delay_s = min(COMMIT_DELAY_FRACTION * min(sync_s, self._previous_sync_s), MAX_COMMIT_DELAY_S)
+        self._previous_sync_s = sync_s
+        if delay_s >= MIN_COMMIT_DELAY_S and len(self._buffer) <= MAX_DELAYED_BYTES:
+            self._expected_entry_count = self._entry_count + self._written_entry_count
+            self._commit_delay = asyncio.get_running_loop().call_later(delay_s, self._end_commit_delay)
+
+    def _end_commit_delay(self) -> None:
+        if self._commit_delay is not None:
+            self._commit_delay.cancel()
+            self._commit_delay = None
+            self._schedule_write()
 
     def _start_write(self) -> None:
         frame, end_offsets = self._buffer, self._end_offsets
         frame_bytes = round_up_to_blocks(len(frame))
         self._buffer, self._end_offsets, self._is_commit_requested = create_frame(), {}, False
+        self._written_entry_count, self._entry_count = self._entry_count, 0
         generation = self._writing = self._find_space(frame_bytes)
         if generation is None:
             _flush_instead(end_offsets)
@@ -207,14 +240,14 @@ class Journal:
             generation.position += frame_bytes
             self._sequence += 1
             self._warn_if_slow(seconds)
+            self._delay_next_write(seconds)
             for partition, end_offset in end_offsets.items():
                 partition.acknowledgement.on_committed(end_offset)
         else:
             self._on_failure(failure)
             _flush_instead(end_offsets)
         self._writing = None
-        if self._is_commit_requested:  # after the woken requests, whose next appends then share the write
-            asyncio.get_running_loop().call_soon(self._start_write)
+        self._schedule_write()  # after the woken requests, whose next appends then share the write
 
     def _warn_if_slow(self, seconds: float) -> None:
         if self._slow_sync_count < SLOW_SYNC_COUNT:
@@ -300,6 +333,7 @@ class Journal:
 
     def stop(self) -> None:
         """Reject later appends, and close the files without waiting for the disk."""
+        self._end_commit_delay()
         if self._timer is not None:
             self._timer.cancel()
         if self._writes is not None and not self._is_closed:

@@ -43,6 +43,10 @@ class JournalThread(Threads):
     def start(self, name: str, function: Callable[[], object]) -> Any:
         assert name == "journal"
 
+    def monotonic_s(self) -> float:
+        """Writes take no time, so that a busy machine causes no commit delay."""
+        return 0.0
+
     def create_queue(self) -> JournalThread:
         return self
 

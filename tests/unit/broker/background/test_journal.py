@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.background.journal import MAX_BATCH_BYTES, MAX_BUFFER_BYTES, SLOW_SYNC_COUNT
+from odradek.broker.background.journal import MAX_BATCH_BYTES, MAX_BUFFER_BYTES, MAX_COMMIT_DELAY_S, SLOW_SYNC_COUNT
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.partition import MAX_VISIBILITY_WAIT_S, wait_until_visible
 from odradek.storage.journal.files import BLOCK_BYTES
@@ -96,6 +96,27 @@ async def test_appends_during_a_write_share_the_next_one(node):
         await settle()
         assert [partition.log.high_watermark for partition in partitions] == high_watermarks
         node.check_power_failures(*partitions)
+
+
+@pytest.mark.parametrize("both_return", [True, False])
+async def test_a_write_to_a_slow_disk_waits_briefly_for_the_clients_of_the_previous_one(node, both_return):
+    first, second = [await node.create_topic(name) for name in "tu"]
+    advance_loop_time(0)
+    node.thread.monotonic_s = itertools.count(step=0.01).__next__
+    for partitions in ([first], [first], [first], [first, second]):  # a single client needs no timer
+        for partition in partitions:
+            node.append(partition)
+        await settle()
+        assert first.log.high_watermark == first.log.log_end_offset
+    node.append(first)
+    await settle()
+    assert first.log.high_watermark < first.log.log_end_offset
+    if both_return:
+        node.append(second)
+    else:
+        advance_loop_time(MAX_COMMIT_DELAY_S)
+    await settle()
+    assert all(each.log.high_watermark == each.log.log_end_offset for each in (first, second))
 
 
 async def test_a_retry_waits_for_the_sync_of_its_original(node):
