@@ -62,6 +62,7 @@ async def test_bulk_producer_yields_after_each_time_slice(server, peer, batches_
 async def test_journal_commit_is_requested_after_the_last_time_slice(server, peer, acks):
     partition, end_offsets = server.host.manager.get("plain", 0), set()
     journal = Mock(request_commit=lambda: end_offsets.add(partition.log.log_end_offset))
+    journal.append.return_value = True
     server.host.disk.get_journal = lambda disk: journal
     partition.reconfigure(LogConfig(journal_enable=True))
     server.append_ns = TIME_SLICE_NS
