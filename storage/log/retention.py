@@ -409,11 +409,9 @@ def detach_segments(
     assert 0 < len(segments) < len(state.segments), (len(segments), len(state.segments))
     save_snapshots = []
     if not retained_snapshots:
-        base_offsets = [segment.base_offset for segment in segments]
-        epoch = state.config.first_local_epoch
         save_snapshots = [
-            partial(ensure_snapshot, state.fs, state.path, state.tp, base_offsets[:count], end_offset, epoch)
-            for count, end_offset in enumerate(map(state.segment_end_offset, segments), 1)
+            partial(ensure_snapshot, state.fs, state.path, state.tp, end_offset, state.config.first_local_epoch)
+            for end_offset in map(state.segment_end_offset, segments)
             if _needs_snapshot(state, end_offset)
         ]
     deletion = SegmentDeletion(

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import logging
 import os.path
-from collections.abc import Sequence
 from contextlib import closing, suppress
 from itertools import islice
 from typing import Final
@@ -28,7 +27,7 @@ from odradek.storage.producers.state import ProducerStateManager
 from odradek.storage.remote.metadata import RemoteLog
 from odradek.storage.segment.damage import iter_segment
 from odradek.storage.segment.log_file import BatchView, LogFile
-from odradek.storage.segment.names import LOG_SUFFIX, segment_file_name
+from odradek.storage.segment.names import LOG_SUFFIX, parse_segment_file, segment_file_name
 from odradek.storage.segment.retention_limits import get_retention_limits
 from odradek.storage.types import TopicPartition
 
@@ -99,54 +98,46 @@ def find_remote_retention_start(state: LogState, now_ms: int) -> int:
 
 
 def ensure_snapshot(
-    fs: FileSystem,
-    directory: str,
-    tp: TopicPartition,
-    base_offsets: Sequence[int],
-    end_offset: int,
-    first_local_epoch: int,
+    fs: FileSystem, directory: str, tp: TopicPartition, end_offset: int, first_local_epoch: int
 ) -> bytes:
-    """Return the producer snapshot at the end of some sealed segments, and fsync its file. May run in any thread.
+    """Return the producer snapshot at the end of a sealed segment, and fsync its file. May run in any thread.
 
-    A snapshot that is missing or corrupt is rebuilt by replaying the segments after the latest valid one. A roll
-    neither fsyncs the snapshot nor fails if there is no space for it.
-
-    Args:
-        directory: Path of the partition directory, which the caller must fsync to make a new file durable.
-        base_offsets: Base offsets of consecutive sealed segments, ascending.
-        end_offset: Base offset of the segment after them.
-        first_local_epoch: See `LogConfig.first_local_epoch`.
+    A snapshot that is missing or corrupt is rebuilt, because a roll does not fail if there is no space for it. The
+    caller must then fsync the directory. A full disk is not an error here either, because uploading and deleting the
+    segments is what frees space. See `rebuild_snapshot` for the arguments.
 
     Raises:
         OSError: A file operation failed.
     """
     path = snapshot_path(directory, end_offset)
     if (data := read_snapshot(fs, directory, end_offset)) is not None:
-        with closing(fs.open(path)) as file:
+        with suppress(DiskFull), closing(fs.open(path)) as file:
             file.sync()
         return data
     logger.info("rebuilding producer snapshot path=%s", path)
-    data = rebuild_snapshot(fs, directory, tp, base_offsets, first_local_epoch)
-    with suppress(DiskFull):  # uploading and deleting the segments is what frees space
+    data = rebuild_snapshot(fs, directory, tp, end_offset, first_local_epoch)
+    with suppress(DiskFull):
         fs.write_file(path, data)
     return data
 
 
 def rebuild_snapshot(
-    fs: FileSystem, directory: str, tp: TopicPartition, base_offsets: Sequence[int], first_local_epoch: int
+    fs: FileSystem, directory: str, tp: TopicPartition, end_offset: int, first_local_epoch: int
 ) -> bytes:
-    """Return the producer snapshot at the end of some segments, by replaying those after the latest valid snapshot.
+    """Return the producer snapshot at the end of a segment, by replaying the files after the latest valid snapshot.
 
-    Reads whole segments, and writes nothing.
+    Reads whole segments, including those whose deletion is pending, and writes nothing.
 
     Args:
         directory: Path of the partition directory.
-        base_offsets: Base offsets of consecutive sealed segments, ascending.
+        end_offset: The end offset of a segment that receives no appends.
         first_local_epoch: See `LogConfig.first_local_epoch`.
 
     Raises:
         OSError: A read failed.
     """
+    names = [parse_segment_file(entry.name) for entry in fs.list_dir(directory) if entry.name.endswith(LOG_SUFFIX)]
+    base_offsets = [name.base_offset for name in names if name is not None and name.base_offset < end_offset]
     producers, start = ProducerStateManager(tp), 0
     producers.first_local_epoch = first_local_epoch
     for index in reversed(range(len(base_offsets))):

@@ -398,7 +398,6 @@ class SegmentUpload(RangeUpload):
 
     def __init__(self, log: PartitionLog, offsets: OffsetRange) -> None:
         super().__init__(log, offsets)
-        self._base_offsets = [offset for offset in log._state.segments.base_offsets() if offset < offsets.end_offset]
         self._aborted_txns = log.transactions.collect_aborted_txns(*offsets)
         self._producer_snapshot = b""
 
@@ -410,7 +409,6 @@ class SegmentUpload(RangeUpload):
                 self._fs,
                 self._snapshot.path,
                 self._state.tp,
-                self._base_offsets,
                 self.offsets.end_offset,
                 self._state.config.first_local_epoch,
             )

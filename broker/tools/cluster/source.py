@@ -109,7 +109,7 @@ class SourceLog:
         snapshot = read_snapshot(self.fs, self.directory, self.end_offset)
         if snapshot is None:
             tp = TopicPartition(self.id.topic, self.id.partition)
-            snapshot = rebuild_snapshot(self.fs, self.directory, tp, self.base_offsets, self.config.first_local_epoch)
+            snapshot = rebuild_snapshot(self.fs, self.directory, tp, self.end_offset, self.config.first_local_epoch)
         watermark = 0
         if self.config.is_scheduled:  # the leader downloads everything above it; what is only remote has been released
             due_ms = now_ms - self.config.delivery_clock_uncertainty_ms

@@ -282,4 +282,5 @@ async def test_a_rebuilt_snapshot_has_no_copied_producer(mirror):
     await mirror.promote()
     log = mirror.log
     for first_local_epoch, count in ((0, 1), (log.config.first_local_epoch, 0)):
-        assert len(decode_snapshot(rebuild_snapshot(mirror.host.fs, log.path, log.tp, [0], first_local_epoch))) == count
+        snapshot = rebuild_snapshot(mirror.host.fs, log.path, log.tp, log.log_end_offset, first_local_epoch)
+        assert len(decode_snapshot(snapshot)) == count
