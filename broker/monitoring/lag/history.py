@@ -36,8 +36,8 @@ MAX_SAMPLE_GAP_MS = 45_000
 """A longer gap means that the process was paused or that the clock has jumped."""
 ACTIVE_MS = 75_000
 """A running client commits, or repeats a failed request, within this time."""
-BUSY_MS = 30_000
-"""A consumer has a backlog if its commit leaves out records of this age."""
+BUSY_MS = 30_000 - LAG_SAMPLE_INTERVAL_MS
+"""A consumer has a backlog if its commit leaves out records of 30 s ago. Samples see records one interval late."""
 MAX_COMMIT_WAIT_MS = 14 * 60_000
 """A lag that may be harmless is reported just before OdradekGroupLags fires."""
 MAX_SAMPLES = 91
