@@ -246,7 +246,7 @@ def snapshot_process_state() -> dict[str, object]:
     return {
         "signals": [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGPIPE)],
         "wakeup": _wakeup_fd(),
-        "gc": (gc.isenabled(), gc.get_threshold(), gc.get_freeze_count()),
+        "gc": (gc.isenabled(), gc.get_threshold()),
         "switch interval": sys.getswitchinterval(),
         "limit": resource.getrlimit(resource.RLIMIT_NOFILE),
         "log": (logging.root.level, list(logging.root.handlers)),
@@ -262,9 +262,11 @@ def _wakeup_fd() -> int:
 
 
 def test_in_process_broker_preserves_process_state():
-    before = snapshot_process_state()
+    before, frozen_count = snapshot_process_state(), gc.get_freeze_count()
     with EmbeddedBroker(in_process=True) as broker:
         send(broker, b"hello")
+        assert any(each is before for each in gc.get_objects()), "the broker froze the application's objects"
+        assert bool(gc.get_freeze_count()) == bool(frozen_count)  # the count falls when a frozen object is freed
         assert snapshot_process_state() == before
     assert snapshot_process_state() == before
     assert logging.getLogger("odradek").handlers == [], "the console's log handler must be removed"

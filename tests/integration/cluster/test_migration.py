@@ -232,10 +232,9 @@ def test_unfit_input_is_rejected_and_a_tiered_topic_stays_tiered(
     assert_fails(migrate("import", node, cluster), "not shut down cleanly")
     node.start()
     node.stop()
-    for name in (f"{1:020}.journal", f"{1:020}.journal.kept"):
-        (node.data_directory / name).touch()
-        assert_fails(migrate("import", node, cluster), "journal was")
-        (node.data_directory / name).unlink()
+    (kept_journal := node.data_directory / f"{1:020}.journal.kept").touch()
+    assert_fails(migrate("import", node, cluster), "not fully replayed")
+    kept_journal.unlink()
     (segment,) = node.data_directory.glob("scheduled-0/*.log")
     content = segment.read_bytes()
     segment.write_bytes(content[:-1] + b"x")

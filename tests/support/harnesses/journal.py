@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -31,6 +32,11 @@ DIR_NAMES = ("a", "b")
 
 def create_config(**fields: Any) -> LogConfig:
     return LogConfig(**{"journal_enable": True, "segment_index_bytes": 1200} | fields)
+
+
+def create_silent_journal() -> SimpleNamespace:
+    """Return a `PartitionWal` that accepts every batch and never commits."""
+    return SimpleNamespace(append=lambda *entry: True, request_commit=lambda: None)
 
 
 class JournalThread(Threads):

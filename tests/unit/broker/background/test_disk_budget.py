@@ -25,6 +25,7 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.log import reclaim
+from tests.support.harnesses.journal import create_silent_journal
 from tests.support.harnesses.partition_host import PartitionHost
 
 MIB = 1 << 20
@@ -93,14 +94,18 @@ async def test_topic_that_cannot_roll_does_not_exhaust_the_budget(harness: Harne
 
 
 async def test_records_that_await_their_sync_are_not_protected(harness: Harness) -> None:
-    journal = Mock()
+    journal = create_silent_journal()
     harness.host.disk.get_journal = lambda disk: journal
-    harness.host.disk.request_flush = Mock()
+    harness.host.disk.request_flush = Mock(return_value=None)
     oldest = harness.create("oldest", 20)
     assert oldest.log.high_watermark == 0
     harness.host.disk.get_journal = lambda disk: None
     newest = harness.create("newest", 14)
-    journal.request_commit = lambda: asyncio.get_running_loop().call_soon(oldest.acknowledgement.on_flushed, 20)
+
+    def request_commit() -> None:
+        asyncio.get_running_loop().call_soon(oldest.acknowledgement.on_flushed, 20)
+
+    journal.request_commit = request_commit
     await harness.start()
     assert oldest.log.log_start_offset > 0 and newest.log.log_start_offset == 0
 

@@ -24,6 +24,7 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.log.strict_retention import Obstacle
+from tests.support.harnesses.journal import create_silent_journal
 from tests.support.harnesses.partition_host import PartitionHost
 
 RETENTION_MS = 100_000
@@ -101,7 +102,7 @@ async def test_producers_wait_for_deletions_which_free_a_low_volume(
 
 
 async def test_producers_wait_for_a_sync_that_delays_deletion(harness: Harness) -> None:
-    harness.host.disk.get_journal = Mock()  # a journal that never commits
+    harness.host.disk.get_journal = Mock(return_value=create_silent_journal())
     harness.create(retention_bytes=MIB, journal_enable=True)
     admission = harness.partition.admission
     for _ in range(2):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import Mock
 
 import pytest
 
@@ -15,6 +14,7 @@ from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.compression import CompressionType
+from tests.support.harnesses.journal import create_silent_journal
 from tests.support.harnesses.produce_pipeline import produce, read_values
 
 RECOMPRESSED = LogConfig(compression_type="lz4")
@@ -61,8 +61,8 @@ async def test_bulk_producer_yields_after_each_time_slice(server, peer, batches_
 @pytest.mark.parametrize("acks", [0, 1, -1])
 async def test_journal_commit_is_requested_after_the_last_time_slice(server, peer, acks):
     partition, end_offsets = server.host.manager.get("plain", 0), set()
-    journal = Mock(request_commit=lambda: end_offsets.add(partition.log.log_end_offset))
-    journal.append.return_value = True
+    journal = create_silent_journal()
+    journal.request_commit = lambda: end_offsets.add(partition.log.log_end_offset)
     server.host.disk.get_journal = lambda disk: journal
     partition.reconfigure(LogConfig(journal_enable=True))
     server.append_ns = TIME_SLICE_NS
