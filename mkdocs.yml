@@ -74,7 +74,8 @@ nav:
           - how-to/quotas.md
           - how-to/limits.md
           - how-to/tune.md
-          - how-to/backup-and-upgrade.md
+          - how-to/backup.md
+          - how-to/upgrade.md
           - how-to/cluster-backup.md
           - how-to/cluster-upgrade.md
       - Fix problems:

@@ -450,11 +450,16 @@ class NetworkConfig(NamedTuple):
     limits: ConnectionLimits = ConnectionLimits()
 
 
+def parse_super_users(text: str | None) -> frozenset[str]:
+    """Return the principals in a value of `super.users`."""
+    return frozenset(map(str.strip, (text or "").split(";"))) - {""}
+
+
 @typed_config
 class AuthorizerConfig(NamedTuple):
     """The settings of Kafka's StandardAuthorizer."""
 
-    super_users: frozenset[str] = key("super.users", lambda text: frozenset(map(str.strip, text.split(";"))) - {""})
+    super_users: frozenset[str] = key("super.users", parse_super_users)
     allow_everyone_if_no_acl_found: bool = key("allow.everyone.if.no.acl.found")
 
 

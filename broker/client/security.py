@@ -127,7 +127,8 @@ def _parse_login(properties: Mapping[str, str], jaas_file: str | None, timeout_s
             raise ClientError(f"{key}={properties[key]} is not supported")
     login_module, options = _load_jaas_entry(properties.get("sasl.jaas.config"), jaas_file)
     if mechanism == "OAUTHBEARER" and login_module == LOGIN_MODULES[mechanism]:
-        return SaslLogin(mechanism, partial(_oauthbearer, _parse_token_source(properties, options, timeout_s), options))
+        get_token = _parse_token_source(properties, options, timeout_s)
+        return SaslLogin(mechanism, partial(_oauthbearer, get_token, options), lambda: f"Bearer {get_token()}")
     # As in Java, the PLAIN and SCRAM modules are interchangeable: both only supply a name and a password.
     if mechanism == "OAUTHBEARER" or login_module not in (jaas.PLAIN_LOGIN_MODULE, jaas.SCRAM_LOGIN_MODULE):
         raise ClientError(f"sasl.mechanism={mechanism} needs {LOGIN_MODULES[mechanism]} in sasl.jaas.config")

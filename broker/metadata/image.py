@@ -25,6 +25,7 @@ GROUP_RESOURCE = 32
 MIRROR_RESOURCE = 100
 MIRROR_TOPIC_RESOURCE = 101
 SCHEMA_REGISTRY_RESOURCE = 102
+BACKUP_RESOURCE = 103
 """The resources from 100 are specific to Odradek, and the config APIs must not expose them (ADR 37)."""
 
 ConfigResource = tuple[int, str]

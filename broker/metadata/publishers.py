@@ -12,6 +12,7 @@ from itertools import islice
 from typing import TypeVar
 
 from odradek.broker.metadata.image import (
+    BACKUP_RESOURCE,
     BROKER_RESOURCE,
     CLIENT_METRICS_RESOURCE,
     GROUP_RESOURCE,
@@ -140,6 +141,9 @@ def _describe_config_changes(
     resource: tuple[int, str], old: Mapping[str, str], new: Mapping[str, str]
 ) -> Iterator[LogLine]:
     resource_type, name = resource
+    if resource_type == BACKUP_RESOURCE:
+        yield "backup complete", ()
+        return
     label, definitions = CONFIG_RESOURCE_TYPES.get(resource_type, (str(resource_type), {}))
 
     def format_entry(key: str, value: str | None) -> str:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.telemetry.store import ClientMetricsStore
+from odradek.broker.background.backup.manager import BackupManager
 from odradek.broker.background.cleaner.log_cleaner import LogCleaner
 from odradek.broker.background.dir_monitor import LogDirMonitor
 from odradek.broker.background.disk_budget import DiskBudgetManager, EarlyDeletion
@@ -18,6 +19,7 @@ from odradek.broker.background.log_io import DurabilityManager, FsyncMetrics
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.background.retention import RetentionManager
+from odradek.broker.metadata.last_backup import get_last_backup_ms
 from odradek.broker.monitoring.coordinators import Coordinators
 from odradek.broker.monitoring.health_history import HealthHistory
 from odradek.broker.monitoring.lag.history import LagHistory
@@ -148,6 +150,8 @@ class MonitoredComponents:
     """None if there is no object store."""
     cluster: ClusterMonitor | None = None
     """None on a single node."""
+    backups: BackupManager | None = None
+    """None in a cluster."""
     registry: MonitoredRegistry | None = None
     """None unless the built-in schema registry is enabled."""
     schemas: SchemaServices | None = None
@@ -233,6 +237,12 @@ class MonitoredComponents:
     def is_clustered(self) -> bool:
         """Whether this broker is a member of a cluster."""
         return self.cluster is not None
+
+    @property
+    def last_backup_ms(self) -> int | None:
+        """The time of the last complete backup, or 0 if there has been none. None in a cluster and during startup."""
+        coordinators = self.get_coordinators()
+        return None if coordinators is None or self.is_clustered else get_last_backup_ms(coordinators.image)
 
     @property
     def is_large(self) -> bool:

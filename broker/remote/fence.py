@@ -33,6 +33,7 @@ from odradek.storage.remote.layout import CLAIMS_PREFIX, decode_document, encode
 logger: Final = logging.getLogger(__name__)
 
 TOKENS_FILE: Final = "object-store-claim"
+RESTORED_TOKEN: Final = "restored"
 CHALLENGE_KEY: Final = f"{CLAIMS_PREFIX}challenge"
 MAX_CHECK_INTERVAL_MS: Final = 10_000
 CHALLENGE_INTERVALS: Final = 3
@@ -83,6 +84,13 @@ class StoreFence:
         self._is_owner = self._has_changes = self._is_periodic_check_due = False
         self._refresh = CoalescingJob(self._check_or_claim)
         self._tasks = TaskOwner("object store fence")
+
+    async def fence_if_restored(self) -> bool:
+        """Fence a directory that `mark_as_restored` has marked, without accessing the store. Return whether it was."""
+        tokens, _ = await self._run_io(self._read_tokens)
+        if is_restored := RESTORED_TOKEN in tokens:
+            self._fence("this data directory was restored from a backup")
+        return is_restored
 
     def start(self) -> None:
         """Start the periodic check."""
@@ -165,14 +173,17 @@ class StoreFence:
         """Fence this broker unless the latest claim, if any, is its own."""
         claims = await read_claims(self._store)
         if claims.generation and claims.token not in self._tokens:
-            self._stats.fencing_error = (
-                f"another data directory of this cluster has claimed {self._store.url} (generation "
-                f"{claims.generation}), so this broker neither copies nor deletes remote segments; to replace the "
-                "other broker, stop both and run `odradek restore --take-over`"
-            )
-            logger.error("broker is fenced from the object store reason=%s", self._stats.fencing_error)
+            owner = "another data directory of this cluster"
+            self._fence(f"{owner} has claimed {self._store.url} (generation {claims.generation})")
             raise RemoteStorageError(self._stats.fencing_error)
         return claims
+
+    def _fence(self, reason: str) -> None:
+        self._stats.fencing_error = (
+            f"{reason}, so this broker neither copies nor deletes remote segments; to replace the other broker, stop "
+            "both and run `odradek restore --take-over`"
+        )
+        logger.error("broker is fenced from the object store reason=%s", self._stats.fencing_error)
 
 
 async def read_claims(store: ObjectStore, *, retries: int = 2) -> Claims:
@@ -206,6 +217,11 @@ async def adopt_claim(fs: FileSystem, directory: str, store: ObjectStore) -> Non
         RemoteStorageError: The store cannot be read.
     """
     _write_tokens(fs, directory, [(await read_claims(store)).token])
+
+
+def mark_as_restored(fs: FileSystem, directory: str) -> None:
+    """Keep the broker with this metadata directory from changing the store until `adopt_claim` is called."""
+    _write_tokens(fs, directory, [RESTORED_TOKEN])
 
 
 async def revoke_claim(store: ObjectStore) -> None:

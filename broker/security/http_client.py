@@ -1,4 +1,4 @@
-"""The blocking HTTP client for key sets, OAuth tokens and schema registries: `urllib` with limits on time and size."""
+"""The blocking HTTP client of the broker and its tools: `urllib` with limits on time and size."""
 
 # ruff: noqa: TID251 - HTTP is not simulated
 
@@ -7,10 +7,10 @@ from __future__ import annotations
 import socket
 import ssl
 import threading
-from collections.abc import Mapping
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
-from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
+from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, IncompleteRead
 from typing import Any, NamedTuple
 from urllib.error import URLError
 from urllib.parse import urljoin, urlsplit
@@ -37,6 +37,13 @@ class ClientResponse(NamedTuple):
     status: int
     body: bytes
     location: str
+
+
+class StreamedResponse(NamedTuple):
+    """A response's status code, and a function that fills a buffer with its body or raises HttpClientError."""
+
+    status: int
+    read_into: Callable[[Any], int]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,29 +81,49 @@ class HttpClient:
         Raises:
             HttpClientError: The request has failed or timed out, or the response is too large.
         """
-        try:
+        with _translate_errors():
             return self._exchange(Request(url, body or None, dict(headers), method=method))
-        except OSError as error:
-            cause = error.reason if isinstance(error, URLError) else error
-            reason = describe_error(cause) if isinstance(cause, OSError) else "invalid URL"
-            if isinstance(cause, ssl.SSLCertVerificationError):
-                reason += f" ({cause.reason})"
-        except (HTTPException, ValueError) as error:
-            reason = f"invalid URL or response ({type(error).__name__})"
-        raise HttpClientError(reason)
 
-    def _exchange(self, request: Request) -> ClientResponse:
-        opener, deadline = OpenerDirector(), _Deadline(self.timeout_s)
+    @contextmanager
+    def open(self, method: str, url: str, *, headers: Mapping[str, str]) -> Iterator[StreamedResponse]:
+        """Like `send`, for a response of any size and duration. The timeout applies to each read."""
+        with _translate_errors():
+            response = self._open(Request(url, None, dict(headers), method=method), None)
+        with response:
+            yield StreamedResponse(response.status, _translate_errors()(response.readinto))
+
+    def _open(self, request: Request, deadline: _Deadline | None) -> HTTPResponse:
+        opener = OpenerDirector()
         opener.add_handler(ProxyHandler(None if self.uses_proxy else {}))
         opener.add_handler(_Handler(deadline, self.ssl_context))
         opener.add_handler(UnknownHandler())
-        with closing(deadline), opener.open(request, timeout=self.timeout_s) as response:
+        response: HTTPResponse = opener.open(request, timeout=self.timeout_s)
+        return response
+
+    def _exchange(self, request: Request) -> ClientResponse:
+        with closing(_Deadline(self.timeout_s)) as deadline, self._open(request, deadline) as response:
             body = bytearray()
             while data := response.read1(READ_BYTES):  # `read` ignores its argument if a chunk has a negative size
                 body += data
                 if len(body) > self.max_response_bytes:
                     raise ResponseTooLarge(f"the response exceeds {self.max_response_bytes} bytes")
         return ClientResponse(response.status, bytes(body), response.headers.get("Location", ""))
+
+
+@contextmanager
+def _translate_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        cause = error.reason if isinstance(error, URLError) else error
+        reason = describe_error(cause) if isinstance(cause, OSError) else "invalid URL"
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            reason += f" ({cause.reason})"
+        raise HttpClientError(reason) from None
+    except IncompleteRead:
+        raise HttpClientError("connection closed") from None
+    except (HTTPException, ValueError) as error:
+        raise HttpClientError(f"invalid URL or response ({type(error).__name__})") from None
 
 
 class _Deadline:
@@ -140,7 +167,7 @@ class _TlsConnection(_Connection, HTTPSConnection):
 
 
 class _Handler(AbstractHTTPHandler):
-    def __init__(self, deadline: _Deadline, ssl_context: ssl.SSLContext | None) -> None:
+    def __init__(self, deadline: _Deadline | None, ssl_context: ssl.SSLContext | None) -> None:
         super().__init__()
         self._deadline = deadline
         self._ssl_context = ssl_context

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import NamedTuple
@@ -14,10 +15,11 @@ SaslExchange = Generator[bytes, bytes, None]
 
 
 class SaslLogin(NamedTuple):
-    """A SASL mechanism with its credentials."""
+    """A SASL mechanism with its credentials, which also provide the Authorization header for the HTTP server."""
 
     mechanism: str
     start: Callable[[], SaslExchange]
+    get_http_authorization: Callable[[], str]
 
 
 def password_login(mechanism: str, user: str, password: str) -> SaslLogin:
@@ -27,7 +29,8 @@ def password_login(mechanism: str, user: str, password: str) -> SaslLogin:
         mechanism: PLAIN or a SCRAM mechanism. A SCRAM exchange computes PBKDF2, which takes milliseconds.
     """
     exchange = _plain if mechanism == "PLAIN" else partial(_scram, SCRAM_MECHANISMS[mechanism])
-    return SaslLogin(mechanism, lambda: exchange(user, password))
+    authorization = "Basic " + b64encode(f"{user}:{password}".encode()).decode()
+    return SaslLogin(mechanism, lambda: exchange(user, password), lambda: authorization)
 
 
 def _plain(user: str, password: str) -> SaslExchange:

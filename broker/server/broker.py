@@ -358,6 +358,7 @@ class Broker:
             describe_unavailability=self._mode.describe_unavailability,
             remote=self._mode.remote_monitor,
             cluster=self._mode.cluster_monitor,
+            backups=self._mode.backups,
             get_registry_port=lambda: self.schema_registry_port,
             registry=None if self._registry is None else self._registry.service,
             schemas=self.schemas,

@@ -102,6 +102,7 @@ class ClusterMode:
     """
 
     serves_peers = True
+    backups = None
     peers: PeerClient | None = None
     _cluster: ClusterInfo
 

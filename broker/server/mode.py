@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.background.backup.manager import BackupManager
 from odradek.broker.client.peers import Peers
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.brokers import BrokerRegistration
@@ -83,6 +84,10 @@ class BrokerMode(Protocol):
     @property
     def cluster_monitor(self) -> ClusterMonitor | None:
         """Reports on the cluster, if there is one."""
+
+    @property
+    def backups(self) -> BackupManager | None:
+        """Takes backups, unless the mode has its own way to keep the data."""
 
     def lifecycle_steps(self, shared: SharedSteps) -> Sequence[LifecycleStep]:
         """Return all steps after the HTTP server's."""

@@ -132,8 +132,10 @@ class RemoteComponents:
 
     async def open_store(self) -> None:
         """Claim the store's prefix, after `load`. Fails if the store is misconfigured, but not if it is unavailable."""
-        await self._claimer.start(self._storage.cluster_id)
-        self._fence.start()
+        # Even the startup check of the store would change it: it writes probes and aborts unfinished uploads.
+        if not await self._fence.fence_if_restored():
+            await self._claimer.start(self._storage.cluster_id)
+            self._fence.start()
 
     async def close_store(self) -> None:
         """Stop accessing the store, after `stop`."""

@@ -11,6 +11,8 @@ from odradek.broker.api.admin.log_dirs import AlterLogDirsApi
 from odradek.broker.api.admin.partitions import DeleteRecordsApi
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi
+from odradek.broker.background.backup.manager import BackupManager
+from odradek.broker.background.backup.source import BackupSource
 from odradek.broker.background.dir_monitor import LogDirReporter
 from odradek.broker.background.journal import Journal
 from odradek.broker.client.peers import NoPeers
@@ -103,6 +105,19 @@ class SingleNodeMode:
         self.remote_reader = None if self._remote is None else self._remote.reader
         self.cluster_monitor = None
         self.remote_monitor = None if self._remote is None else self._remote.monitor
+        self.backups = BackupManager(
+            BackupSource(
+                node_id=runtime.config.node_id,
+                object_store_url="" if self._remote is None else self._remote.store.url,
+                controller=controller,
+                partitions=storage.partitions,
+                logs=storage.logs,
+                posix=storage.fs.posix,
+                executors=runtime.executors,
+                clock=runtime.clock,
+                rng=runtime.rng,
+            )
+        )
 
     def _create_hosting(self, partitions: PartitionManager, logs: LogManager) -> SingleNodeHosting:
         self._hosting = SingleNodeHosting(partitions, logs=logs, node_id=self._runtime.config.node_id)
@@ -183,6 +198,7 @@ class SingleNodeMode:
 
     async def stop_background(self) -> None:
         """See `BrokerMode`."""
+        await self.backups.close()
         if self._remote is not None:
             await self._remote.stop()
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextlib import aclosing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from http import HTTPMethod, HTTPStatus
 from typing import Any, cast
@@ -41,6 +41,8 @@ MAX_CONCURRENT_LOGINS = 10
 MAX_TARGET_LENGTH = 2048
 BODY_TIMEOUT_S = 5.0
 SEND_TIMEOUT_S = 10.0
+STREAM_TIMEOUT_S = 60.0
+"""How long a client may take to read one chunk of a streamed response."""
 LOGIN_CHALLENGE = 'Basic realm="Odradek", charset="UTF-8"'
 
 # Tornado logs every malformed request, including header values. Suppress this for the broker's connections only,
@@ -120,6 +122,7 @@ class _RouteHandler(RequestHandler):
         self._body = bytearray()
         self._reserved_bytes = 0
         self._has_responded = False
+        self._is_streaming = False
 
     async def prepare(self) -> None:
         with self._request_boundary():
@@ -192,7 +195,22 @@ class _RouteHandler(RequestHandler):
             # The socket is not read from here on, so an action completes even if its client has disconnected.
             async with nullcontext() if self._route.slots is None else self._connection.hold_slot(self._route.slots):
                 response = await self._route.handler(request)
+                if response.chunks is not None:
+                    await self._send_chunks(response, response.chunks)
             self._respond(response)
+
+    async def _send_chunks(self, response: HttpResponse, chunks: AsyncGenerator[bytes, None]) -> None:
+        """Produce each chunk while the previous one is being sent. `_respond` ends the body."""
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                if not self._is_streaming:
+                    self._is_streaming = True
+                    self._set_headers(response)
+                self._connection.set_timeout(STREAM_TIMEOUT_S)
+                await self._stream.drain()
+                self._connection.set_timeout(None)
+                self.write(chunk)
+                self.flush()
 
     get = head = post = put = patch = delete = options = _handle
 
@@ -233,6 +251,12 @@ class _RouteHandler(RequestHandler):
         self._has_responded = True
         self._body.clear()
         self.application.bodies.add(-self._reserved_bytes, self._connection.tenant)
+        if self._is_streaming:
+            self._connection.set_timeout(STREAM_TIMEOUT_S)
+            if response.chunks is None:  # without the last chunk, the client knows that the body is incomplete
+                self._stream.close()
+            self.finish()
+            return
         self._set_headers(response)
         is_last = not (self._is_body_complete and self._connection.may_stay_open())
         if is_last:
@@ -251,7 +275,7 @@ class _RouteHandler(RequestHandler):
         self.clear_header("Server")
         headers = {
             "Content-Type": response.content_type,
-            "Content-Length": str(len(response.body)),
+            **({"Content-Length": str(len(response.body))} if response.chunks is None else {}),
             **({"Content-Encoding": "gzip", "Vary": "Accept-Encoding"} if response.is_gzip else {}),
             **({"Allow": ", ".join(self._route.methods)} if code == "405" and self._route else {}),
             **({"WWW-Authenticate": LOGIN_CHALLENGE} if code == "401" else {}),

@@ -16,6 +16,7 @@ from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.web.backup import BackupRoutes
 from odradek.broker.web.console import lazy
 from odradek.broker.web.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.web.server import HttpGate, HttpServer, ServeConnection
@@ -54,6 +55,7 @@ class MonitoringServer:
         )
         limits = components.stats.limits
         self.routes = metrics_and_health_routes(self._scrape, self._describe_readiness, self._describe_problems)
+        self.routes += BackupRoutes(components).routes()
         self._console = lazy.LazyConsolePages(components, run_in_executor, gc_guard)
         if self._is_console_enabled:
             self.routes += self._console.routes()

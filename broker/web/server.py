@@ -13,7 +13,7 @@ import os
 import re
 import select  # noqa: TID251 - HTTP is not simulated
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -149,6 +149,8 @@ class HttpResponse(NamedTuple):
     location: str = ""
     file_name: str = ""
     """If set, a browser saves the body under this name, which must not need escaping."""
+    chunks: AsyncGenerator[bytes, None] | None = None
+    """Replaces a body that is too large for memory. It may raise HttpError, which after its first chunk disconnects."""
 
 
 class HttpError(Exception):

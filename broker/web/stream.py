@@ -56,6 +56,7 @@ class ClientStream(BaseIOStream):
         self._transport = transport
         self._loop = asyncio.get_running_loop()
         self._wakeup = asyncio.Event()
+        self._has_sent = asyncio.Event()
         self._input = bytearray()
         self._output: deque[memoryview] = deque()
         self._pending_read: _Read | None = None
@@ -112,6 +113,12 @@ class ClientStream(BaseIOStream):
         queued.set_result(None)
         return queued
 
+    async def drain(self) -> None:
+        """Wait until the queued data has been sent. If the client disconnects, the server cancels the caller."""
+        while self._output:
+            self._has_sent.clear()
+            await self._has_sent.wait()
+
     def set_close_callback(self, callback: Callable[[], None] | None) -> None:
         """Do not watch for a disconnect, so that an action completes even if its client has left."""
 
@@ -162,6 +169,7 @@ class ClientStream(BaseIOStream):
             await self._wait(self._transport.socket, is_writing=True)
         else:
             self.connection.set_unsent_bytes(0)
+            self._has_sent.set()
 
     def _send(self) -> int:
         try:

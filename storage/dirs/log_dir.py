@@ -171,9 +171,7 @@ class LogDir:
             if self._fs.exists(os.path.join(self.path, REPAIR_IN_PROGRESS_FILE)):
                 raise CorruptCheckpoint(self.path, "a repair was interrupted; run `odradek repair --execute` again")
             if self._fs.exists(os.path.join(self.path, RESTORE_IN_PROGRESS_FILE)):
-                raise CorruptCheckpoint(
-                    self.path, "a restore or export was interrupted; run `odradek restore` again, or the export"
-                )
+                raise CorruptCheckpoint(self.path, "a restore or export was interrupted or has failed; run it again")
             if self._fs.exists(os.path.join(self.path, MIGRATED_FILE)):
                 raise CorruptCheckpoint(self.path, "it has been imported into a cluster, so it is out of date")
             self.try_write()

@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from odradek.storage.env.held_files import HeldFiles
 from odradek.storage.env.io_queue import IoQueue
 from odradek.storage.env.io_tracker import IoTracker
 from odradek.storage.env.posix import PosixFileSystem, PosixLock
@@ -85,6 +86,7 @@ class Disk:
         self.spare_bytes = sys.maxsize  # the free space above the minimum; written by the directory monitor
         self.journal_file_bytes = 0  # the size limit of a journal file; written by the directory monitor
         self.budget: DiskBudget | None = None  # written by DiskBudgetManager
+        self.held_files: HeldFiles | None = None  # set during a backup
         self.is_overdue = False  # an operation has exceeded the stall timeout; written by the stall monitor
         self.is_stalled = False  # overdue and isolated, so that work fails or skips the disk instead of waiting
         self.lock_path = ""  # this, `dir_lock` and `posix` are set once the directory is locked

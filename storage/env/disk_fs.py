@@ -33,10 +33,11 @@ def find_disk(fs: FileSystem, path: str) -> Disk:
 
 def _route(name: str, *, is_read: bool = False, before: Callable[[IoQueue, str], None] | None = None) -> Any:
     """Turn a PosixFileSystem method whose first argument is a path into a DiskFileSystem method."""
+    is_unlink = name == "unlink"
 
     def routed(self: DiskFileSystem, path: str, *args: Any, **kwargs: Any) -> Any:
         disk = self.disk_for(path)
-        method, queue = getattr(self.posix, name), disk.queue
+        method, queue = getattr((is_unlink and disk.held_files) or self.posix, name), disk.queue
         if queue is None:
             return disk.run_with_emergency_space(partial(method, path, *args, **kwargs), path)
 
@@ -148,7 +149,7 @@ class DiskFileSystem:
     def _rename(self, disk: Disk, source: str, target: str) -> None:
         def rename(actual_source: str) -> None:
             if actual_source != target:  # otherwise this reverses a postponed rename
-                disk.run_on_path(partial(self.posix.rename, actual_source), target)
+                disk.run_on_path(partial((disk.held_files or self.posix).rename, actual_source), target)
             if actual_source != source:
                 disk.record_rename(source, target, False)
 

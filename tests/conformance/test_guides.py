@@ -9,10 +9,12 @@ import pytest
 
 from tests.support.checkers.guides import Terminal, code_blocks
 from tests.support.clients.raw_client import eventually
+from tests.support.runner.prerequisites import skip_or_fail
 from tests.support.services.postgres import Postgres
 
 pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brokers")]
 
+BACKUP = "how-to/backup"
 CHECKLIST = "how-to/production-checklist"
 SERVE = "odradek serve server.properties"
 SERVE_TWO_DISKS = "odradek serve --override log.dirs=/disk1,/disk2"
@@ -87,7 +89,7 @@ def test_tls(terminal: Terminal):
     assert "principal=User:billing" in log.read_text()
 
 
-def test_quickstart_and_backup(terminal: Terminal, tmp_path: Path):
+def test_quickstart_and_upgrade(terminal: Terminal, tmp_path: Path):
     terminal.save("example.py", *code_blocks("tutorial/quickstart", "python"))
     with terminal.serving():
         assert "\norder-1\n" in terminal.follow("tutorial/quickstart", "Produce and consume")
@@ -95,17 +97,57 @@ def test_quickstart_and_backup(terminal: Terminal, tmp_path: Path):
     assert "payload: hello" in terminal.follow("tutorial/quickstart", "Stop the broker")
     terminal.follow("how-to/inspect-files", "Dump a segment")
 
-    back_up, restore, serve, *_ = code_blocks("how-to/backup-and-upgrade")
-    terminal.run(back_up)
+    shutil.rmtree(tmp_path / "data")
+    terminal.save("server.properties")
+    terminal.follow("how-to/upgrade", "Create a directory")
+    with terminal.serving():
+        assert "4.2-IV1" in terminal.follow("how-to/upgrade", "Change feature levels")
+
+
+BACKUP_ENVIRONMENT = """export ODRADEK_URL=https://127.0.0.1:9404 ODRADEK_COMMAND_CONFIG=admin.properties
+export RESTIC_REPOSITORY=repository RESTIC_PASSWORD_FILE=admin.password RESTIC_CACHE_DIR=cache"""
+
+
+def test_backup_of_a_secured_broker(terminal: Terminal, tmp_path: Path):
+    """Covers COPY-02."""
+    *_, grant, cli, _, _, _ = code_blocks("how-to/secure")
+    [create] = code_blocks(BACKUP, heading="Take a backup")
+    restore, serve = code_blocks(BACKUP, heading="Restore a backup")
+    start_drill, check_drill = code_blocks(BACKUP, heading="Test a backup")
+    with terminal.serving(prepare_secure_broker(terminal)):
+        assert terminal.run(grant, cli).endswith("order-1\n")
+        assert "groups: billing\n" in terminal.run(BACKUP_ENVIRONMENT, create)
+        restore_copy, serve_copy = start_drill.split("\n", 1)
+        terminal.run(restore_copy)
+        with terminal.serving(serve_copy):
+            assert "orders:0:1\n" in terminal.run(check_drill)
     shutil.rmtree(tmp_path / "data")
     terminal.run(restore)
     with terminal.serving(serve):
-        assert "greetings:0:1" in terminal.run("odradek get-offsets --bootstrap-server 127.0.0.1:19092")
+        assert terminal.run(cli.replace("order-1", "order-2")) == "order-2\n"
 
-    terminal.save("server.properties")
-    terminal.follow("how-to/backup-and-upgrade", "Create a directory")
-    with terminal.serving():
-        assert "4.2-IV1" in terminal.follow("how-to/backup-and-upgrade", "Change feature levels")
+
+def test_backup_with_restic(terminal: Terminal, tmp_path: Path):
+    if shutil.which("restic") is None:
+        skip_or_fail("restic is not installed")
+    back_up, restore = code_blocks(BACKUP, heading="Encrypt and upload")
+    produce = "head -c {}000000 /dev/urandom | base64 -w 50000 | odradek produce {}".format
+
+    def measure_repository() -> int:
+        return sum(path.stat().st_size for path in (tmp_path / "repository/data").glob("*/*"))
+
+    with terminal.serving(serve := prepare_secure_broker(terminal)):
+        terminal.run(BACKUP_ENVIRONMENT, produce(45, "idle"), produce(45, "orders"), back_up)
+    first_bytes = measure_repository()
+    with terminal.serving(serve):  # a restart must not change the bytes of the older records
+        terminal.run(BACKUP_ENVIRONMENT, produce(5, "orders"), back_up.removeprefix("restic init\n"))
+        offsets = terminal.run(BACKUP_ENVIRONMENT, "odradek get-offsets")
+    # Three places have changed, and restic's chunks have a random size of about 1.5 MB, and at most 8 MB.
+    assert first_bytes > 90e6 and measure_repository() - first_bytes < 5e6 + 25e6
+    shutil.rmtree(tmp_path / "data")
+    terminal.run(BACKUP_ENVIRONMENT, restore)
+    with terminal.serving(serve):
+        assert terminal.run(BACKUP_ENVIRONMENT, "odradek get-offsets") == offsets
 
 
 def test_topics(terminal: Terminal):

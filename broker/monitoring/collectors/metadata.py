@@ -42,6 +42,11 @@ controller.gauge(
     "Always 0: the broker shuts down on a metadata error",
     lambda _: 0,
 )
+controller.gauge(
+    "odradek_last_backup_timestamp_seconds",
+    "Time of the last complete `odradek backup create`, or 0 if there has been none; absent in a cluster",
+    lambda broker: None if (time_ms := broker.last_backup_ms) is None else time_ms / 1000,
+)
 
 totals = METRICS.scalars(_get_controller_image)
 totals.gauge("kafka_brokers", "Active brokers in the cluster", lambda image: len(image.unfenced_brokers()))

@@ -26,9 +26,11 @@ from odradek.config.providers import resolve_variables
 from odradek.config.sources import SourcedValue, find_jaas_file, read_properties
 
 DEFAULT_BOOTSTRAP_SERVER = "127.0.0.1:9092"
+DEFAULT_HTTP_ADDRESS = "127.0.0.1:9404"
 # These variables do not start with KAFKA_, because `serve` would read them as broker configs.
 BOOTSTRAP_VARIABLE = "ODRADEK_BOOTSTRAP_SERVER"
 CONFIG_VARIABLE = "ODRADEK_COMMAND_CONFIG"
+URL_VARIABLE = "ODRADEK_URL"
 PROPERTY_VARIABLE_PREFIX = "ODRADEK_CLIENT_"
 WAIT_VARIABLE = "ODRADEK_WAIT_FOR_BROKER"
 """If this environment variable is 1, commands retry their first connection instead of failing immediately."""
@@ -61,15 +63,19 @@ def add_connection_options(
         metavar="HOST:PORT",
         help=f"comma-separated brokers (default: ${BOOTSTRAP_VARIABLE} or {DEFAULT_BOOTSTRAP_SERVER})",
     )
+    _add_config_option(parser, *config_aliases)
+    add_property_option(parser, *property_aliases)
+    parser.add_argument("--json", action="store_true", help="print output as JSON")
+
+
+def _add_config_option(parser: CommandParser, *aliases: str) -> None:
     parser.add_argument(
         "--command-config",
-        *config_aliases,
+        *aliases,
         dest="command_config",
         metavar="FILE",
         help=f"client properties file, e.g. with security.protocol, ssl.* and sasl.* (default: ${CONFIG_VARIABLE})",
     )
-    add_property_option(parser, *property_aliases)
-    parser.add_argument("--json", action="store_true", help="print output as JSON")
 
 
 def add_controller_option(parser: CommandParser) -> None:
@@ -99,15 +105,8 @@ def open_client(
     """
     if properties is None:
         properties = load_command_properties(options)
-    properties = _translate_librdkafka_keys(properties)
-    for warning in _check_security_keys(properties) if properties else ():
-        print(f"odradek: warning: {warning}", file=sys.stderr)
     try:
-        config = parse_client_config(properties, defaults)
-        if "security.protocol" in properties:
-            from odradek.broker.client.security import with_security  # slow to import
-
-            config = with_security(config, properties, find_jaas_file(os.environ))
+        config = _build_client_config(properties, defaults)
         controller = getattr(options, "bootstrap_controller", None)
         if controller and options.bootstrap_server:
             raise CommandError("Use only one of --bootstrap-server and --bootstrap-controller")
@@ -118,6 +117,40 @@ def open_client(
             yield client
     except ClientError as error:
         raise CommandError(error.message) from error
+
+
+def add_http_options(parser: CommandParser) -> None:
+    """Add the options of a command that uses the broker's HTTP server, which `load_http_config` reads."""
+    parser.add_argument(
+        "--url",
+        help=f"the broker's HTTP server (default: ${URL_VARIABLE}, or {DEFAULT_HTTP_ADDRESS} with https if the client "
+        "properties enable TLS)",
+    )
+    _add_config_option(parser)
+    add_property_option(parser)
+
+
+@contextmanager
+def load_http_config(options: Namespace) -> Iterator[tuple[str, ClientConfig]]:
+    """Yield the URL of the HTTP server and the settings for it. Raises like `open_client`."""
+    try:
+        config = _build_client_config(load_command_properties(options), None)
+        default = f"{'http' if config.ssl_context is None else 'https'}://{DEFAULT_HTTP_ADDRESS}"
+        yield options.url or os.environ.get(URL_VARIABLE) or default, config
+    except ClientError as error:
+        raise CommandError(error.message) from error
+
+
+def _build_client_config(properties: Mapping[str, str], defaults: ClientConfig | None) -> ClientConfig:
+    properties = _translate_librdkafka_keys(properties)
+    for warning in _check_security_keys(properties) if properties else ():
+        print(f"odradek: warning: {warning}", file=sys.stderr)
+    config = parse_client_config(properties, defaults)
+    if "security.protocol" not in properties:
+        return config
+    from odradek.broker.client.security import with_security  # slow to import
+
+    return with_security(config, properties, find_jaas_file(os.environ))
 
 
 def _translate_librdkafka_keys(properties: Mapping[str, str]) -> dict[str, str]:

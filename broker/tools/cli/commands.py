@@ -34,6 +34,7 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
             Command("serve", "run the broker in the foreground", "kafka-server-start.sh"),
             Command("dev", "run a throwaway broker for development and tests, with fault injection"),
             Command("config", "print the effective configuration and the source of each value"),
+            Command("backup", "back up a running single node, and verify or restore the backup"),
             Command("storage", "generate cluster IDs and format log directories", "kafka-storage.sh"),
         ),
     ),

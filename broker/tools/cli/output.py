@@ -28,6 +28,11 @@ def write_stdout_bytes(data: bytes | bytearray) -> None:
     sys.stdout.buffer.flush()
 
 
+def to_printable(text: str) -> str:
+    """Escape the control characters in untrusted text, which a terminal would interpret."""
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+
+
 def format_broker_ids(broker_ids: Iterable[int]) -> str:
     """Join broker ids with commas."""
     return ",".join(map(str, broker_ids))

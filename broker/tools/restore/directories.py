@@ -7,9 +7,10 @@ ids of the directories being written, which are the only ones that the next rest
 from __future__ import annotations
 
 import os.path
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 
+from odradek.broker.tools.inventory import Progress
 from odradek.broker.tools.restore.plan import RestoreError
 from odradek.config.views import BrokerConfig
 from odradek.protocol.uuids import format_uuid
@@ -91,10 +92,11 @@ class TargetDirs:
         for log_dir in self.all:
             log_dir.persist_meta_properties()
 
-    def commit(self) -> None:
+    def commit(self, progress: Progress) -> None:
         """Make all files durable, and then allow a broker to start. All logs must be closed."""
         for log_dir in self.all:
-            sync_tree(self._fs, log_dir.path)
+            with progress("syncing", len(self._fs.list_dir(log_dir.path))) as counter:
+                sync_tree(self._fs, log_dir.path, counter.advance)
             write_clean_shutdown(self._fs, log_dir.path, -1)
         self._fs.unlink(self._marker_path)
         self._fs.sync_dir(self.metadata_dir.path)
@@ -122,9 +124,10 @@ class TargetDirs:
         self._fs.sync_dir(path)
 
 
-def sync_tree(fs: FileSystem, path: str) -> None:
-    """Make a directory and everything in it durable."""
+def sync_tree(fs: FileSystem, path: str, on_entry: Callable[[], None] = lambda: None) -> None:
+    """Make a directory and everything in it durable. `on_entry` is called for each of its own entries."""
     for entry in fs.list_dir(path):
+        on_entry()
         child = os.path.join(path, entry.name)
         if entry.name in _IGNORED_NAMES:
             continue  # closing the lock file would release the lock

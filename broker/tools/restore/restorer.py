@@ -16,7 +16,7 @@ from odradek.broker.metadata.controller.configs import topic_config_records
 from odradek.broker.metadata.controller.producer_ids import BLOCK_SIZE
 from odradek.broker.metadata.image import MetadataImage, PartitionImage
 from odradek.broker.metadata.loader import open_metadata_log
-from odradek.broker.metadata.schema_ids import SCHEMA_ID_GAP, skip_schema_ids
+from odradek.broker.metadata.schema_ids import SCHEMA_ID_GAP, count_skipped_ids, skip_schema_ids
 from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA, REMOTE_LOG_METADATA_CONFIGS
 from odradek.broker.remote.fence import adopt_claim
@@ -56,12 +56,25 @@ from odradek.storage.segment.names import HIGH_WATERMARK_CHECKPOINT, LOG_START_C
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import AppendOrigin, TopicPartition
 
-# The store does not know the leader epochs and producer ids that were used after the last upload, by the lost broker
-# or by one restored earlier. Clients that survived still use them, so both restart above a value derived from the time.
+# Neither the store nor a backup knows the leader epochs and ids that were used later, by the lost broker or by one
+# restored earlier. Clients that survived still use them, so they restart above a value derived from the time.
 _EPOCH_MARGIN = 1_000
 _MS_PER_EPOCH = 60_000
 _PRODUCER_IDS_PER_MS = 1_000
 _SCHEMA_ID_ORIGIN_S = 1_735_689_600  # schema ids have 31 bits, so they restart at the number of seconds since 2025
+
+
+def skip_leader_epochs(known_epoch: int, now_ms: int) -> int:
+    """Return the leader epoch for restored partitions, given the highest one that is known."""
+    return max(known_epoch + _EPOCH_MARGIN, now_ms // _MS_PER_EPOCH)
+
+
+def skip_used_ids(image: MetadataImage, now_ms: int) -> list[object]:
+    """Return the metadata records that skip the producer ids and schema ids that may have been used after `image`."""
+    next_producer_id = max(now_ms * _PRODUCER_IDS_PER_MS, image.next_producer_id + BLOCK_SIZE)
+    schema_id_count = max(SCHEMA_ID_GAP, now_ms // 1000 - _SCHEMA_ID_ORIGIN_S - count_skipped_ids(image))
+    producer_ids = ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=next_producer_id)
+    return [producer_ids, *skip_schema_ids(image, schema_id_count)]
 
 
 class ClusterRestore:
@@ -104,12 +117,12 @@ class ClusterRestore:
             eligible = cycle([d for d in self._dirs.log_dirs if d.path not in cordoned] or self._dirs.log_dirs[:1])
             placement = {tp: next(eligible) for tp in (CATALOG_PARTITION, *(plan.tp for plan in partitions))}
             epochs = (last_epoch(manifest.segment) for plan in partitions for manifest in plan.manifests)
-            epoch = max(max(epochs, default=0) + _EPOCH_MARGIN, self._clock.now_ms() // _MS_PER_EPOCH)
+            epoch = skip_leader_epochs(max(epochs, default=0), self._clock.now_ms())
             logs = await self._restore_logs(topics, None if dry_run else placement, epoch)
             if not dry_run:
                 self._write_cluster(cluster_id, topics, logs, placement, epoch)
                 await adopt_claim(self._fs, self._dirs.metadata_dir.path, self._store)
-                self._dirs.commit()
+                self._dirs.commit(self._progress)
         for log in logs:
             plan = log.plan
             description = f"{len(plan.manifests)} segments; the next record gets offset {log.end_offset}"
@@ -193,13 +206,8 @@ class ClusterRestore:
                 directory_id = placement[TopicPartition(name, index)].directory_id
                 partition = PartitionImage(node_id, epoch, 0, (node_id,), (node_id,), (directory_id,))
                 records.append(partition_record(topic_id, index, partition))
-        next_producer_id = max(
-            self._clock.now_ms() * _PRODUCER_IDS_PER_MS,
-            max((log.max_producer_id for log in logs), default=0) + BLOCK_SIZE,
-        )
-        records.append(ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=next_producer_id))
-        skipped_id_count = max(SCHEMA_ID_GAP, self._clock.now_ms() // 1000 - _SCHEMA_ID_ORIGIN_S)
-        records += skip_schema_ids(MetadataImage(cluster_id), skipped_id_count)
+        image = MetadataImage(cluster_id, next_producer_id=max((log.max_producer_id for log in logs), default=0))
+        records += skip_used_ids(image, self._clock.now_ms())
         write_metadata_log(fs, self._dirs.metadata_dir, cluster_id, self._config, records, self._bootstrap)
 
 

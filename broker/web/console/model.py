@@ -84,6 +84,8 @@ class BrokerInfo(NamedTuple):
     uptime_seconds: float | None
     now_ms: int
     is_clustered: bool = False
+    last_backup_ms: int | None = None
+    """0 if there has been no backup. None in a cluster, and for a user who may not describe the cluster."""
 
 
 class BrokerHealth(NamedTuple):

@@ -54,6 +54,7 @@ class Terminal:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self._broker_count = 0
         self._ports = {port: str(free_port()) for port in ("8081", "9092", "9093", "9404", "19092", "19404")}
         self._environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
         self.save("ports.properties", "listeners=PLAINTEXT://127.0.0.1:9092\nodradek.http.listener=127.0.0.1:9404\n")
@@ -83,7 +84,8 @@ class Terminal:
     @contextmanager
     def serving(self, command: str = "odradek serve") -> Iterator[Path]:
         """Run a broker, and yield the path of its log."""
-        log = self.directory / "broker.log"
+        self._broker_count += 1
+        log = self.directory / f"broker-{self._broker_count}.log"
         command = command.replace("--schema-registry", "--override odradek.schema.registry.listener=127.0.0.1:8081")
         arguments = ["sh", "-c", self._localize(f"exec {command.strip()} --defaults ports.properties")]
         with log.open("w") as output:

@@ -1,0 +1,250 @@
+"""The format of a backup: an uncompressed tar archive with these members, in this order.
+
+    manifest.jsonl              A `Manifest`, followed by one `PartitionEntry` per line.
+    metadata.checkpoint         A KRaft snapshot of the cluster metadata.
+    <topic>-<partition>/<file>  The segments, producer snapshots and leader epochs of each log.
+    checksums                   For each top-level name, the CRC-32C of the archive up to the end of its last member.
+
+The checksums cover every byte, including the tar headers. A log that has not changed has the same bytes in the next
+backup, so that a deduplicating tool stores it only once.
+"""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import zip_longest
+from typing import Any, BinaryIO, NamedTuple, TypeVar, cast, get_origin, get_type_hints
+
+from odradek.broker.background.backup.errors import BackupError
+from odradek.protocol.records.crc import crc32c
+from odradek.storage.segment.names import LEADER_EPOCH_CHECKPOINT, is_valid_topic_name, parse_segment_file
+from odradek.storage.types import TopicPartition
+
+T = TypeVar("T")
+
+FORMAT_VERSION = 1
+MANIFEST = "manifest.jsonl"
+METADATA = "metadata.checkpoint"
+CHECKSUMS = "checksums"
+CHUNK_BYTES = 1024 * 1024
+_MAX_TIME_MS = 1 << 47
+
+
+class Manifest(NamedTuple):
+    """The broker at the cut. `object_store_url` is empty unless tiered storage is enabled."""
+
+    format_version: int
+    odradek_version: str
+    time_ms: int
+    cluster_id: str
+    node_id: int
+    log_dirs: list[str]
+    object_store_url: str
+    groups: list[str]
+
+
+class PartitionEntry(NamedTuple):
+    """A log at the cut.
+
+    Attributes:
+        log_dir: An index into `Manifest.log_dirs`.
+        local_start_offset: The records below it are only in the object store.
+        cleaner_offset: The cleaner's checkpoint, or -1 if it has none.
+        retention_ms: The limit that applied, which may have come from the broker's config file. -1 means none.
+    """
+
+    topic: str
+    partition: int
+    log_dir: int
+    start_offset: int
+    local_start_offset: int
+    end_offset: int
+    cleaner_offset: int
+    size_bytes: int
+    retention_ms: int
+    is_damaged: bool
+
+    @property
+    def tp(self) -> TopicPartition:
+        """The topic and partition."""
+        return TopicPartition(self.topic, self.partition)
+
+
+class Member(NamedTuple):
+    """A file of the archive. Its `content` must be consumed before the next member is requested."""
+
+    name: str
+    size_bytes: int
+    mtime_s: int
+    content: Iterable[bytes]
+
+
+def create_member(name: str, data: bytes) -> Member:
+    """Return a member with content from memory."""
+    return Member(name, len(data), 0, [data])
+
+
+def encode_manifest(manifest: Manifest, partitions: Sequence[PartitionEntry]) -> Member:
+    """Return the first member."""
+    rows: list[Manifest | PartitionEntry] = [manifest, *partitions]
+    return create_member(MANIFEST, "".join(json.dumps(row._asdict()) + "\n" for row in rows).encode())
+
+
+class _Checksums:
+    def __init__(self) -> None:
+        self._crc = 0
+        self._crc_by_name: dict[str, int] = {}
+
+    def update(self, data: bytes) -> None:
+        self._crc = crc32c(data, self._crc)
+
+    def end_member(self, name: str) -> None:
+        self._crc_by_name[name.partition("/")[0]] = self._crc
+
+    def encode(self) -> bytes:
+        return "".join(f"{crc:08x} {name}\n" for name, crc in self._crc_by_name.items()).encode()
+
+
+def _get_padding(size_bytes: int) -> bytes:
+    return bytes(-size_bytes % tarfile.BLOCKSIZE)
+
+
+_END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
+
+
+class ArchiveWriter:
+    """Encodes an archive in pieces, without I/O."""
+
+    def __init__(self) -> None:
+        self._checksums = _Checksums()
+
+    def encode(self, members: Iterable[Member]) -> Iterator[bytes]:
+        """Yield the bytes of the next members."""
+        for name, size_bytes, mtime_s, content in members:
+            header = tarfile.TarInfo(name)
+            header.size, header.mtime, header.mode = size_bytes, mtime_s, 0o600
+            for pieces in ([header.tobuf()], content, [_get_padding(size_bytes)]):
+                for piece in pieces:
+                    self._checksums.update(piece)
+                    yield piece
+            self._checksums.end_member(name)
+
+    def finish(self) -> Iterator[bytes]:
+        """Yield the checksums, without which a reader rejects the archive."""
+        yield from self.encode([create_member(CHECKSUMS, self._checksums.encode())])
+        yield _END_OF_ARCHIVE
+
+
+class _Input:
+    """The file object for `tarfile`, which can only be read sequentially."""
+
+    def __init__(self, source: BinaryIO) -> None:
+        self._source = source
+        self._position = 0
+        self.checksums = _Checksums()
+
+    def tell(self) -> int:
+        return self._position
+
+    def read(self, size: int) -> bytes:
+        if not 0 <= size <= CHUNK_BYTES:
+            raise ValueError("a header has an impossible size")
+        data = self._source.read(size)
+        self._position += len(data)
+        if len(data) < size:
+            raise BackupError(f"the backup is incomplete: it ends after {self._position:,} bytes")
+        self.checksums.update(data)
+        return data
+
+
+class ArchiveReader:
+    """Reads and checks an untrusted archive in one pass. Nothing may be relied on until `read_logs` has ended.
+
+    Attributes:
+        metadata: The encoded snapshot.
+
+    Raises:
+        BackupError: The archive is not a backup, or is damaged or incomplete. The methods raise it too.
+    """
+
+    def __init__(self, source: BinaryIO) -> None:
+        self._source = source
+        self._input = _Input(source)
+        self._tar: tarfile.TarFile | None = None
+        self.manifest, self.partitions = _decode_manifest(self._read_expected(MANIFEST))
+        self.metadata = self._read_expected(METADATA)
+
+    def read_logs(self) -> Iterator[tuple[PartitionEntry, Member]]:
+        """Yield the files of the logs, whose names are safe as relative paths, and then compare the checksums."""
+        partitions = {str(entry.tp): entry for entry in self.partitions}
+        while (member := self._read_member()).name != CHECKSUMS:
+            directory, _, name = member.name.partition("/")
+            is_log_file = name == LEADER_EPOCH_CHECKPOINT or ((file := parse_segment_file(name)) and not file.suffix)
+            if directory not in partitions or not is_log_file:
+                raise BackupError(f"the backup contains the unexpected file {member.name[:300]!r}")
+            yield partitions[directory], member
+        computed = self._input.checksums.encode().splitlines(keepends=True)
+        for expected, stored in zip_longest(computed, b"".join(member.content).splitlines(keepends=True)):
+            if expected != stored:
+                name = expected.split()[1].decode() if expected else CHECKSUMS
+                raise BackupError(f"the backup is damaged: the checksum of {name} is wrong")
+        if self._input.read(len(_END_OF_ARCHIVE)) != _END_OF_ARCHIVE or self._source.read(1):
+            raise BackupError("the backup is damaged: it has data after the checksums")
+
+    def _read_expected(self, name: str) -> bytes:
+        if (member := self._read_member()).name != name:
+            raise BackupError(f"this is not a backup by `odradek backup create`: it has no {name}")
+        return b"".join(member.content)
+
+    def _read_member(self) -> Member:
+        position = self._input.tell()
+        try:
+            self._tar = self._tar or tarfile.TarFile(fileobj=cast(BinaryIO, self._input))
+            header = self._tar.next()
+            cast(Any, self._tar).members.clear()  # `tarfile` would keep all headers in memory
+        except (tarfile.TarError, ValueError, LookupError, RecursionError):
+            header = None
+        if header is None:
+            problem = "the backup is damaged" if position else "this is not a backup, or it is compressed"
+            raise BackupError(f"{problem}: there is no tar header at byte {position:,}")
+        is_plain_file = header.type == tarfile.REGTYPE and not header.issparse() and header.size >= 0
+        if position and not (is_plain_file and 0 <= header.mtime * 1000 < _MAX_TIME_MS):
+            raise BackupError(f"the backup contains the unexpected file {header.name[:300]!r}")
+        name = header.name if is_plain_file else ""
+        return Member(name, header.size, int(header.mtime) if position else 0, self._read_content(name, header.size))
+
+    def _read_content(self, name: str, size_bytes: int) -> Iterator[bytes]:
+        for start in range(0, size_bytes, CHUNK_BYTES):
+            yield self._input.read(min(CHUNK_BYTES, size_bytes - start))
+        if any(self._input.read(len(_get_padding(size_bytes)))):
+            raise BackupError(f"the backup is damaged: {name} is followed by other data")
+        self._input.checksums.end_member(name)
+
+
+def _decode_manifest(data: bytes) -> tuple[Manifest, list[PartitionEntry]]:
+    try:
+        first, *others = map(json.loads, data.splitlines())
+        if (version := first["format_version"]) != FORMAT_VERSION:
+            raise BackupError(f"the backup has format version {int(version)}; use the Odradek version that created it")
+        [manifest], partitions = _decode_rows(Manifest, [first]), _decode_rows(PartitionEntry, others)
+        is_valid = all(isinstance(text, str) for text in manifest.log_dirs + manifest.groups) and all(
+            is_valid_topic_name(each.topic)
+            and min(each.partition, each.log_dir) >= 0
+            and 0 <= each.start_offset <= each.local_start_offset <= each.end_offset < 1 << 63
+            for each in partitions
+        )
+        if is_valid and 0 <= manifest.time_ms < _MAX_TIME_MS:
+            return manifest, partitions
+    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+        pass
+    raise BackupError(f"the backup is damaged: its {MANIFEST} is invalid")
+
+
+def _decode_rows(row_type: type[T], rows: Sequence[Any]) -> list[T]:
+    """Ignore unknown fields, and raise KeyError or TypeError for a missing or mistyped one."""
+    types = {name: get_origin(hint) or hint for name, hint in get_type_hints(row_type).items()}
+    if not all(type(row[name]) is kind for row in rows for name, kind in types.items()):
+        raise TypeError
+    return [row_type(*(row[name] for name in types)) for row in rows]

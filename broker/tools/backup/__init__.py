@@ -1,0 +1,1 @@
+"""`odradek backup`: the download of a backup, and its restore."""

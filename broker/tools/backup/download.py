@@ -1,0 +1,152 @@
+"""Downloads a backup from a broker's HTTP server, and stores it only if it is complete."""
+
+from __future__ import annotations
+
+import io
+import os
+import stat
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, BinaryIO, cast
+from urllib.parse import urlsplit
+
+from odradek import _platform
+from odradek.broker.background.backup.archive import CHUNK_BYTES, ArchiveReader
+from odradek.broker.background.backup.errors import BackupError
+from odradek.broker.client.config import ClientConfig
+from odradek.broker.security.http_client import HttpClient, HttpClientError
+from odradek.broker.tools.inventory import Progress
+from odradek.config.listeners import is_loopback
+from odradek.storage.env.posix import PosixFileSystem
+
+TIMEOUT_S = 120.0
+MAX_ERROR_BYTES = 4096
+
+
+class BackupClient:
+    """The client of `odradek.broker.web.backup`.
+
+    Args:
+        url: The address of the HTTP server, with any path prefix.
+        config: Provides the TLS settings and the login.
+
+    Raises:
+        BackupError: The URL is invalid, or would expose the credentials.
+    """
+
+    def __init__(self, url: str, config: ClientConfig) -> None:
+        try:
+            parts = urlsplit(url)
+            is_valid = parts.scheme in ("http", "https") and parts.port != 0 and "@" not in url
+        except ValueError:
+            is_valid = False
+        if not is_valid or not parts.hostname:
+            raise BackupError("the URL must have the form http[s]://HOST:PORT")
+        if config.sasl is not None and parts.scheme == "http" and not is_loopback(parts.hostname):
+            raise BackupError("a login to another host needs an https URL, because HTTP would expose the password")
+        self._url = url.rstrip("/")
+        self._config = config
+        self._client = HttpClient(
+            timeout_s=TIMEOUT_S, max_response_bytes=MAX_ERROR_BYTES, ssl_context=config.ssl_context, uses_proxy=False
+        )
+
+    def download(self, output: BinaryIO, progress: Progress) -> ArchiveReader:
+        """Verify a new backup while copying it to `output`. Raises BackupError, or OSError for a failed write."""
+        has_begun = False
+        try:
+            with self._client.open("POST", f"{self._url}/backup", headers=self._get_headers()) as response:
+                source = io.BufferedReader(_Tee(response.read_into, output), CHUNK_BYTES)
+                if response.status != 200:
+                    raise BackupError(f"{self._url}: {_describe_error(response.status, response.read_into)}")
+                has_begun = True
+                return verify_archive(cast(BinaryIO, source), progress, "backing up")
+        except HttpClientError as error:
+            if has_begun:
+                raise BackupError(f"the backup is incomplete: {self._fetch_failure() or error}") from None
+            hint = "pass the address of the broker's odradek.http.listener as --url http[s]://HOST:PORT"
+            raise BackupError(f"cannot connect to {self._url}: {error}; {hint}") from None
+
+    def confirm(self, time_ms: int) -> bool:
+        """Report to the broker that a backup is stored, and return whether it has recorded that."""
+        try:
+            url, body = f"{self._url}/backup/result", str(time_ms).encode()
+            return self._client.send("POST", url, headers=self._get_headers(), body=body).status == 200
+        except HttpClientError:
+            return False
+
+    def _fetch_failure(self) -> str:
+        with suppress(HttpClientError):
+            response = self._client.send("GET", f"{self._url}/backup/result", headers=self._get_headers())
+            if response.status == 200:
+                return response.body.decode(errors="replace").strip()
+        return ""
+
+    def _get_headers(self) -> dict[str, str]:
+        headers = {"Sec-Fetch-Site": "same-origin"}  # a web page cannot forge it, so the server requires it of a POST
+        if self._config.sasl is not None:
+            headers["Authorization"] = self._config.sasl.get_http_authorization()
+        return headers
+
+
+def _describe_error(status: int, read_into: Callable[[Any], int]) -> str:
+    body = bytearray(MAX_ERROR_BYTES)
+    reason = body[: read_into(body)].decode(errors="replace").strip()
+    if status == 404:
+        return "this server does not offer backups"
+    hint = "; pass the client properties of a super user with --command-config" if status == 401 else ""
+    return (reason or f"HTTP status {status}") + hint
+
+
+class _Tee(io.RawIOBase):
+    def __init__(self, read_into: Callable[[Any], int], output: BinaryIO) -> None:
+        self._read_into = read_into
+        self._output = output
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        count = self._read_into(buffer)
+        self._output.write(memoryview(buffer)[:count])
+        return count
+
+
+def verify_archive(source: BinaryIO, progress: Progress, label: str) -> ArchiveReader:
+    """Read a whole archive and return its reader, or raise BackupError."""
+    reader = ArchiveReader(source)
+    with progress(label, sum(entry.size_bytes for entry in reader.partitions)) as counter:
+        for _, member in reader.read_logs():
+            for piece in member.content:
+                counter.advance(len(piece) if member.name.endswith(".log") else 0)
+    return reader
+
+
+@contextmanager
+def open_output(path: str) -> Iterator[BinaryIO]:
+    """Yield a file that durably replaces `path` if the block succeeds. "-", a pipe or a device is written directly."""
+    if path == "-" or (os.path.exists(path) and not os.path.isfile(path)):
+        with open(sys.stdout.fileno() if path == "-" else path, "wb", closefd=path != "-") as file:
+            if file.isatty():
+                raise BackupError("a backup cannot be written to a terminal; with `docker exec`, omit -t")
+            if is_file := stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # the shell has created it
+                with suppress(PermissionError):
+                    os.fchmod(file.fileno(), 0o600)
+            yield file
+            file.flush()
+            if is_file:
+                _platform.fsync(file.fileno())
+        return
+    directory, name = os.path.split(os.path.realpath(path))
+    descriptor, temporary_path = tempfile.mkstemp(prefix=f"{name}.", suffix=".partial", dir=directory)  # mode 0600
+    try:
+        with open(descriptor, "wb") as file:
+            yield file
+            file.flush()
+            _platform.fsync(descriptor)
+        os.replace(temporary_path, os.path.join(directory, name))
+    except BaseException:
+        os.unlink(temporary_path)
+        raise
+    PosixFileSystem().sync_dir(directory)

@@ -1,0 +1,168 @@
+"""`odradek backup`: create, verify and restore the backups of a single node."""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, BinaryIO
+
+from odradek.broker.background.backup.archive import ArchiveReader
+from odradek.broker.background.backup.errors import BackupError
+from odradek.broker.tools.backup.download import BackupClient, open_output, verify_archive
+from odradek.broker.tools.cli.client_options import add_http_options, load_http_config
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser
+from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines, to_printable
+from odradek.broker.tools.cli.progress import ProgressBar, format_si
+
+DESCRIPTIONS = {
+    "create": "Write a backup of a running single node: one instant of its records, transactions, groups, schemas, "
+    "configs, users and ACLs, as a tar archive. A secured broker requires a super user. FILE gets mode 0600, and is "
+    "replaced only by a complete backup.",
+    "verify": "Check the checksums of a backup, and print its time, topics, offsets and groups. No broker is needed.",
+    "restore": "Create log directories from a backup. Transactions that were open are aborted. If the command fails or "
+    "is interrupted, no broker starts on the directories until you run it again.",
+}
+MAX_LISTED_NAMES = 10
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run one of the actions and return the exit status. Raise CommandError if it fails."""
+    parser = CommandParser("backup", "Back up a running single node. Each action has its own --help.")
+    parser.add_argument("action", choices=tuple(DESCRIPTIONS), help="take, check or unpack a backup")
+    action = parser.parse_args(arguments[:1]).action
+    parser = CommandParser(f"backup {action}", DESCRIPTIONS[action])
+    stream = "output" if action == "create" else "input"
+    parser.add_argument("file", metavar="FILE", help=f"the archive, or - for standard {stream}")
+    if action == "create":
+        add_http_options(parser)
+    elif action == "verify":
+        parser.add_argument("--json", action="store_true", help="print the manifest, with every partition, as JSON")
+    else:
+        parser.add_argument("--to", required=True, metavar="DIR", help="empty directory, or several as in log.dirs")
+        parser.add_argument("--metadata-log-dir", metavar="DIR", help="empty directory, if you set metadata.log.dir")
+    options = parser.parse_args(arguments[1:])
+    try:
+        {"create": _create, "verify": _verify, "restore": _restore}[action](options)
+    except BackupError as error:
+        raise CommandError(to_printable(str(error))) from None
+    return 0
+
+
+def _create(options: argparse.Namespace) -> None:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the partial file is removed
+    with load_http_config(options) as (url, config):
+        client = BackupClient(url, config)
+        try:
+            with open_output(options.file) as output:
+                reader = client.download(output, ProgressBar)
+        except OSError as error:
+            if options.file == "-":
+                raise
+            raise CommandError(f"cannot write {options.file}: {error.strerror}") from None
+        lines = [f"created a {_summarize(reader)}", *_list_caveats(reader)]
+        if not client.confirm(reader.manifest.time_ms):
+            lines.append("warning: the backup is complete, but the broker has not recorded its time")
+    print("\n".join(lines), file=sys.stderr if options.file in ("-", "/dev/stdout") else sys.stdout)
+
+
+@contextmanager
+def _open_input(path: str) -> Iterator[BinaryIO]:
+    with open(sys.stdin.fileno() if path == "-" else path, "rb", closefd=path != "-") as file:
+        yield file
+
+
+def _verify(options: argparse.Namespace) -> None:
+    with _open_input(options.file) as file:
+        reader = verify_archive(file, ProgressBar, "verifying")
+    if options.json:
+        return print_json(_to_json(reader.manifest) | {"partitions": list(map(_to_json, reader.partitions))})
+    rows = []
+    for topic, group in groupby(reader.partitions, attrgetter("topic")):
+        entries = list(group)
+        size = f"{format_si(sum(entry.size_bytes for entry in entries))}B"
+        offsets = " ".join(f"{entry.start_offset}-{entry.end_offset}" for entry in entries[:MAX_LISTED_NAMES])
+        rows.append((topic, len(entries), size, offsets + (" ..." if len(entries) > MAX_LISTED_NAMES else "")))
+    columns = [Column("TOPIC", 6), Column("PARTITIONS", 11), Column("SIZE", 8), Column("OFFSETS (START-END)")]
+    print_lines(format_table(columns, rows))
+    print_lines(["", f"groups: {to_printable(', '.join(reader.manifest.groups)) or 'none'}", *_list_caveats(reader)])
+    print_lines([f"verified a {_summarize(reader)}"])
+
+
+def _restore(options: argparse.Namespace) -> None:
+    from odradek.broker.metadata.errors import MetadataError
+    from odradek.broker.tools.backup.restorer import BackupRestore
+    from odradek.broker.tools.restore.plan import RestoreError
+    from odradek.config.errors import InvalidConfig
+    from odradek.protocol.errors import KafkaError, ProtocolError
+    from odradek.protocol.records.errors import RecordsError
+    from odradek.storage.errors import StorageError
+
+    with _open_input(options.file) as file:
+        reader = ArchiveReader(file)
+        try:
+            restore = BackupRestore(reader, options.to, options.metadata_log_dir, ProgressBar)
+            restore.run()
+        except (RestoreError, InvalidConfig) as error:
+            raise BackupError(str(error)) from None
+        except (BackupError, OSError, StorageError, MetadataError, KafkaError, ProtocolError, RecordsError) as error:
+            raise BackupError(f"{error}; nothing was restored") from None
+    lines = [f"restored a {_summarize(reader)}", *_list_caveats(reader)]
+    if restore.aborted_ids:
+        lines.append(f"aborted the open transactions of {_list_names(restore.aborted_ids)}")
+    if expiring := [f"{topic} ({count:,} offsets)" for topic, count in sorted(restore.expiring_offsets.items())]:
+        lines.append(
+            f"warning: within an hour, retention deletes restored records of {_list_names(expiring)}; to keep them, "
+            "start the broker with --override odradek.log.retention.enable=false"
+        )
+    metadata_dir = f", metadata.log.dir={options.metadata_log_dir}" if options.metadata_log_dir else ""
+    lines += [
+        "",
+        "Next steps:",
+        "1. Stop all clients. Records after the backup are lost, and their offsets will be reused.",
+        f"2. Start the broker with its usual config, log.dirs={options.to}{metadata_dir} and "
+        f"node.id={reader.manifest.node_id}.",
+        "3. Start the clients. Groups continue from their committed offsets in the backup. Reset any offsets that "
+        "applications store elsewhere.",
+    ]
+    if reader.manifest.object_store_url:
+        lines.append(
+            "The broker only reads the object store. If it replaces the original broker, run "
+            "`odradek restore server.properties --take-over` before step 2."
+        )
+    print_lines(lines)
+
+
+def _summarize(reader: ArchiveReader) -> str:
+    manifest, partitions = reader.manifest, reader.partitions
+    time = datetime.fromtimestamp(manifest.time_ms // 1000, UTC)
+    return (
+        f"backup of cluster {to_printable(manifest.cluster_id)} at {time:%Y-%m-%dT%H:%M:%SZ}: "
+        f"topics={len({entry.topic for entry in partitions})} partitions={len(partitions)} "
+        f"groups={len(manifest.groups)} size={format_si(sum(entry.size_bytes for entry in partitions))}B"
+    )
+
+
+def _list_caveats(reader: ArchiveReader) -> Iterator[str]:
+    if url := to_printable(reader.manifest.object_store_url):
+        topics = sorted({entry.topic for entry in reader.partitions if entry.local_start_offset > entry.start_offset})
+        detail = f"the older records of {_list_names(topics)} are" if topics else "at that time, no record was"
+        yield f"tiered data is referenced, not copied: {detail} only in {url}"
+    if damaged := [str(entry.tp) for entry in reader.partitions if entry.is_damaged]:
+        yield f"warning: the broker already had unreadable records in {_list_names(damaged)}"
+
+
+def _list_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - MAX_LISTED_NAMES:,} more" if len(names) > MAX_LISTED_NAMES else ""
+    return to_printable(", ".join(names[:MAX_LISTED_NAMES])) + more
+
+
+def _to_json(row: Any) -> dict[str, Any]:
+    """Use the camel case of the other commands."""
+    return {name[0] + name.title().replace("_", "")[1:]: value for name, value in row._asdict().items()}

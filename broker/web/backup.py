@@ -1,0 +1,88 @@
+"""The routes that `odradek backup create` uses. They are served even when the console is disabled.
+
+`POST /backup` responds with the archive. The client then sends its time to `POST /backup/result` if it has stored the
+archive, or gets the reason for an incomplete one from `GET /backup/result`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+from odradek.broker.background.backup.errors import BackupError
+from odradek.broker.background.backup.manager import BackupManager
+from odradek.broker.metadata.errors import MetadataError
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.security.acl import CLUSTER_RESOURCE_NAME, AclOperation, Permission, ResourceType
+from odradek.broker.web import policy
+from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse, HttpRoute, text_response
+from odradek.config.views import parse_super_users
+
+CONFLICT = "409 Conflict"
+MAX_CONCURRENT_REQUESTS = 2
+"""One backup, and one request that would otherwise wait for it."""
+
+
+class BackupRoutes:
+    """Authorizes backups. An archive has all records and credentials, so no ACL can grant one."""
+
+    def __init__(self, components: MonitoredComponents) -> None:
+        self._components = components
+
+    def routes(self) -> list[HttpRoute]:
+        """Return the rows of the route table."""
+        slots = FairSemaphore(MAX_CONCURRENT_REQUESTS)
+        return [
+            HttpRoute("/backup", self._create, slots, ("POST",), self._admit),
+            HttpRoute("/backup/result", self._exchange_result, slots, ("GET", "POST"), self._admit),
+        ]
+
+    def _admit(self, request: HttpRequest) -> HttpRequest:
+        components, user = self._components, request.user
+        is_secured = components.security is not None and components.security.is_secured()
+        if is_secured and user.principal not in parse_super_users(components.get_static_config("super.users")):
+            permission = Permission(AclOperation.ALL, ResourceType.CLUSTER)
+            components.audit.record_decision(False, user.principal, user.host, permission, CLUSTER_RESOURCE_NAME, -1)
+            raise HttpError(
+                policy.FORBIDDEN, f"a backup needs a super user, and {user.principal} is not in super.users"
+            )
+        request = policy.admit(
+            request, data_access=components.config.http_data_access, allowed_hosts=components.list_allowed_hosts()
+        )
+        policy.require_data_access(request)
+        return request
+
+    def _get_manager(self) -> BackupManager:
+        if self._components.backups is None:
+            reason = "a cluster keeps its own snapshots; see `odradek cluster snapshots` and `odradek cluster restore`"
+            raise HttpError(CONFLICT, reason)
+        return self._components.backups
+
+    async def _create(self, request: HttpRequest) -> HttpResponse:
+        manager, coordinators = self._get_manager(), self._components.get_coordinators()
+        if coordinators is None or self._components.lifecycle.current_phase != "running":
+            raise HttpError("503 Service Unavailable", "the broker is starting or stopping")
+
+        async def stream() -> AsyncGenerator[bytes, None]:
+            try:
+                user = request.user
+                async with aclosing(manager.create(coordinators.groups, user.principal, user.host)) as chunks:
+                    async for chunk in chunks:
+                        yield chunk
+            except BackupError as error:
+                raise HttpError(CONFLICT, str(error)) from None
+
+        return HttpResponse("200 OK", "application/x-tar", b"", chunks=stream())
+
+    async def _exchange_result(self, request: HttpRequest) -> HttpResponse:
+        manager = self._get_manager()
+        if request.method == "GET":
+            return text_response(manager.failure)
+        try:
+            await manager.confirm(int(request.body[:20]))
+        except ValueError:
+            raise HttpError("400 Bad Request", "expected the time of the backup in milliseconds") from None
+        except (BackupError, MetadataError) as error:
+            raise HttpError(CONFLICT, str(error)) from None
+        return text_response("ok")
