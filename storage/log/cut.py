@@ -35,17 +35,20 @@ class LogCut:
     __slots__ = (
         "_active_bytes",
         "_segments",
+        "_state",
         "_truncation_count",
+        "config",
         "directory",
+        "disk",
         "end_offset",
         "epochs",
-        "log",
         "start_offset",
+        "tp",
     )
 
     def __init__(self, log: PartitionLog) -> None:
-        state = log._state
-        self.log = log
+        self._state = state = log._state
+        self.tp, self.disk, self.config = log.tp, log.disk, state.config
         self.start_offset, self.end_offset = log.log_start_offset, log.log_end_offset
         self.epochs = log.epoch_entries()
         self._segments = segments = list(state.segments.ascending())
@@ -83,7 +86,7 @@ class LogCut:
     @property
     def was_truncated(self) -> bool:
         """Whether batches of the cut may have been overwritten. Use it on the event loop thread."""
-        return self.log._state.truncation_count != self._truncation_count
+        return self._state.truncation_count != self._truncation_count
 
     def list_files(self) -> Iterator[tuple[str, int | None]]:
         """Yield the name of each file, with the number of bytes to copy, or None for a whole file that may not exist.

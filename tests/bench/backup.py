@@ -1,6 +1,7 @@
 """Measures `odradek backup create` against `tar` on a stopped copy, with 5 GB in 5,000 partitions.
 
-Both commands write a file, and both times include its fsync. A producer sends one record at a time during each backup.
+Both commands write a file, and both times include its fsync. Two producers send one record at a time. The
+reference for their latency is the time before the backup.
 """
 
 import os
@@ -9,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -34,30 +36,31 @@ def fill(client: RawClient, partition_count: int) -> None:
 
 
 def time_command(*command: str | Path) -> float:
-    os.sync()
     start = time.perf_counter()
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     return time.perf_counter() - start
 
 
-def measure_pause(broker: Broker, run: Callable[[], float]) -> tuple[float, float]:
-    """Return the result of `run`, and the longest Produce request in the meantime, in milliseconds."""
-    is_done, latencies = threading.Event(), []
+def measure_pauses(broker: Broker, run: Callable[[], float]) -> tuple[float, dict[int, float]]:
+    """Return the result of `run`, and by `acks` the longest Produce request in the meantime, in milliseconds."""
+    is_done = threading.Event()
 
-    def produce(client: RawClient) -> None:
-        while not is_done.wait(0.002):
-            start = time.perf_counter()
-            client.append("probe", bytes(build_batch([(None, b"probe")], timestamp=now_ms())))
-            latencies.append(time.perf_counter() - start)
+    def produce(acks: int) -> float:
+        longest_s = 0.0
+        with broker.connect() as client:
+            while not is_done.wait(0.01):
+                start = time.perf_counter()
+                client.append("probe", bytes(build_batch([(None, b"probe")], timestamp=now_ms())), acks=acks)
+                longest_s = max(longest_s, time.perf_counter() - start)
+        return 1000 * longest_s
 
-    with broker.connect() as client:
-        (thread := threading.Thread(target=produce, args=[client])).start()
+    with ThreadPoolExecutor() as pool:
+        producers = {acks: pool.submit(produce, acks) for acks in (1, -1)}
         try:
             result = run()
         finally:
             is_done.set()
-            thread.join()
-    return result, 1000 * max(latencies)
+    return result, {acks: future.result() for acks, future in producers.items()}
 
 
 def compare_with_tar(bench: Bench) -> None:
@@ -75,17 +78,20 @@ def compare_with_tar(bench: Bench) -> None:
         seconds: dict[str, list[float]] = {"tar": [], "backup": []}
         for side in alternate(seconds, bench.rounds):
             archive.unlink(missing_ok=True)
+            os.sync()
             if side == "tar":
                 seconds[side].append(tar())
                 continue
             broker.start(timeout_s=600)
-            measure_pause(broker, partial(time_command, "sleep", "1"))
+            _, idle_pauses_ms = measure_pauses(broker, partial(time_command, "sleep", str(20 * bench.scale)))
             process.reset_peak(broker.pid)
             idle_mb = process.peak_megabytes(broker.pid)
-            elapsed_s, pause_ms = measure_pause(broker, create)
+            elapsed_s, pauses_ms = measure_pauses(broker, create)
             seconds[side].append(elapsed_s)
             bench.add("extra memory of the broker", "MB", process.peak_megabytes(broker.pid) - idle_mb, "below 50")
-            bench.add("longest Produce request", "ms", pause_ms, "below 100")
+            for acks, name in ((1, "1"), (-1, "all")):
+                row = f"longest Produce request, acks={name}"
+                bench.add(row, "ms", pauses_ms[acks], "below 100", reference=idle_pauses_ms[acks])
             extra_bytes = (archive.stat().st_size - data_bytes) / partition_count
             bench.add("size beyond the batches, per partition", "bytes", extra_bytes, "5 % plus a few kB")
             if len(seconds[side]) == 1:

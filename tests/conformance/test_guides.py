@@ -141,13 +141,13 @@ def test_backup_with_restic(terminal: Terminal, tmp_path: Path):
     first_bytes = measure_repository()
     with terminal.serving(serve):  # a restart must not change the bytes of the older records
         terminal.run(BACKUP_ENVIRONMENT, produce(5, "orders"), back_up.removeprefix("restic init\n"))
-        offsets = terminal.run(BACKUP_ENVIRONMENT, "odradek get-offsets")
+        offsets = terminal.run(BACKUP_ENVIRONMENT, "odradek get-offsets --time latest")
     # Three places have changed, and restic's chunks have a random size of about 1.5 MB, and at most 8 MB.
     assert first_bytes > 90e6 and measure_repository() - first_bytes < 5e6 + 25e6
     shutil.rmtree(tmp_path / "data")
     terminal.run(BACKUP_ENVIRONMENT, restore)
     with terminal.serving(serve):
-        assert terminal.run(BACKUP_ENVIRONMENT, "odradek get-offsets") == offsets
+        assert terminal.run(BACKUP_ENVIRONMENT, "odradek get-offsets --time latest") == offsets
 
 
 def test_topics(terminal: Terminal):

@@ -235,7 +235,7 @@ def _decode_manifest(data: bytes) -> tuple[Manifest, list[PartitionEntry]]:
             and 0 <= each.start_offset <= each.local_start_offset <= each.end_offset < 1 << 63
             for each in partitions
         )
-        if is_valid and 0 <= manifest.time_ms < _MAX_TIME_MS:
+        if is_valid and 0 <= manifest.time_ms < _MAX_TIME_MS and manifest.cluster_id.isprintable():
             return manifest, partitions
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
         pass

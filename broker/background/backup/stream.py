@@ -80,10 +80,13 @@ class BackupStream:
     async def read(self) -> AsyncGenerator[bytes, None]:
         """Yield the archive in chunks of about CHUNK_BYTES, or raise BackupError."""
         try:
+            bytes(
+                8 * CHUNK_BYTES
+            )  # freeing it raises glibc's trim threshold, so that chunks reuse pages without faults
             cut, writer = await self._wait_for_cut(), archive.ArchiveWriter()
             logs_by_disk: dict[Disk, list[LogCut]] = {disk: [] for disk in self._held_files}
             async for log in sliced(cut.logs):
-                logs_by_disk[log.log.disk].append(log)
+                logs_by_disk[log.disk].append(log)
             parts: list[tuple[Disk | None, Iterator[bytes]]] = [(None, writer.encode(self._describe(cut)))]
             for disk, logs in logs_by_disk.items():
                 parts.append((disk, writer.encode(chain.from_iterable(map(self._read_log, logs)))))
@@ -92,7 +95,7 @@ class BackupStream:
                     yield chunk
             async for log in sliced(cut.logs):
                 if log.was_truncated:
-                    raise BackupError(f"{log.log.tp} was truncated during the backup; try again")
+                    raise BackupError(f"{log.tp} was truncated during the backup; try again")
             pieces = writer.finish()
             while chunk := await self._read_chunk(None, pieces):
                 yield chunk
@@ -211,10 +214,10 @@ class BackupStream:
         )
         entries = []
         for log, cleaner_offset in zip(cut.logs, cut.cleaner_offsets, strict=True):
-            retention_ms = get_retention_limits(log.log.config).retention_ms
+            retention_ms = get_retention_limits(log.config).retention_ms
             entry = PartitionEntry(
-                *log.log.tp,
-                log_dir=paths.index(log.log.disk.path),
+                *log.tp,
+                log_dir=paths.index(log.disk.path),
                 start_offset=log.start_offset,
                 local_start_offset=log.local_start_offset,
                 end_offset=log.end_offset,
@@ -237,7 +240,7 @@ class BackupStream:
 
     def _read_log(self, cut: LogCut) -> Iterator[Member]:
         """Yield the files of a log, and release each one after it has been read. Runs in an executor."""
-        posix, disk, tp = self._source.posix, cut.log.disk, cut.log.tp
+        posix, disk, tp = self._source.posix, cut.disk, cut.tp
         files = self._held_files[disk]
 
         def run(call: Callable[[], T]) -> T:

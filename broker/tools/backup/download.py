@@ -23,6 +23,7 @@ from odradek.storage.env.posix import PosixFileSystem
 
 TIMEOUT_S = 120.0
 MAX_ERROR_BYTES = 4096
+MAX_UNSYNCED_BYTES = 8 * 1024 * 1024
 
 
 class BackupClient:
@@ -103,6 +104,8 @@ class _Tee(io.RawIOBase):
     def __init__(self, read_into: Callable[[Any], int], output: BinaryIO) -> None:
         self._read_into = read_into
         self._output = output
+        self._is_file = stat.S_ISREG(os.fstat(output.fileno()).st_mode)
+        self._unsynced_bytes = 0
 
     def readable(self) -> bool:
         return True
@@ -110,6 +113,14 @@ class _Tee(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         count = self._read_into(buffer)
         self._output.write(memoryview(buffer)[:count])
+        if self._is_file:
+            # The broker may use the same disk. A large writeback would delay its syncs, and the archive would displace
+            # its cached records. Eviction also starts the writeback of the new pages, so that a sync has little to do.
+            _platform.evict_pages(self._output.fileno(), 0, 0)
+            self._unsynced_bytes += count
+            if self._unsynced_bytes >= MAX_UNSYNCED_BYTES:
+                self._unsynced_bytes = 0
+                _platform.fdatasync(self._output.fileno())
         return count
 
 

@@ -76,5 +76,5 @@ def test_web_page_cannot_take_a_backup(broker_factory: BrokerFactory, headers: d
 
 @pytest.mark.external
 def test_cluster_refers_to_its_snapshots(cluster_factory: ClusterFactory, tmp_path: Path) -> None:
-    [node] = cluster_factory(1).nodes
+    [node] = cluster_factory(size=1).brokers.values()
     assert "odradek cluster snapshots" in try_backup(node, tmp_path / "backup.tar").stderr

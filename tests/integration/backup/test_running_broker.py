@@ -73,7 +73,7 @@ def test_files_of_the_cut_outlast_all_maintenance(broker_factory: BrokerFactory,
             assert "in progress" in try_backup(broker, tmp_path / "second.tar").stderr
             for _ in range(3):  # each pass overwrites the `.deleted` files of the previous one
                 overwrite_key(client, "compacted")
-            assert delete_records(client, "trimmed", 4).error_code == 0
+            assert delete_records(client, "trimmed", 3).error_code == 0
             for directory in (directories[1 - disk], home):
                 assert log_dirs.move(client, directory, "moved") == 0
                 log_dirs.wait_until_only_in(client, directory, "moved")
@@ -82,7 +82,7 @@ def test_files_of_the_cut_outlast_all_maintenance(broker_factory: BrokerFactory,
             log_dirs.create_in(client, "recreated", home)
             client.append("recreated", batches.from_values("other"))
             eventually(lambda: not [*home.glob("[mr]*-delete"), *home.glob("trimmed-0/*.deleted")])
-            eventually(lambda: tiered.local_base_offsets(broker, "trimmed") == [4])
+            eventually(lambda: tiered.local_base_offsets(broker, "trimmed") == [3])
             assert list_retained_files(broker)
             backup.finish(tmp_path / "backup.tar")
     assert not list(home.glob("__backup*"))

@@ -35,6 +35,7 @@ HANDED_OVER = {
     "TimestampSearch",
     "TlsSession",
     "TxnIndexChecker",  # part of a SegmentCheck, whose compiled steps have no frames for EXCLUSIVE_ACCESS
+    "_Checksums",
     "_Entry",
     "_IndexCollector",
     "_Pack",
@@ -65,6 +66,8 @@ THREAD_SAFE = {
     "LogDeletionQueue._postponed_renames",
     # Guarded by locks.
     "FirstFlushJournal",
+    "HeldDir",
+    "HeldFiles",
     "LogDir._last_checkpoints",
     "LogDir._stored_checkpoints",
     "RecentLogHandler",
