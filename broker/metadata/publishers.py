@@ -142,7 +142,6 @@ def _describe_config_changes(
 ) -> Iterator[LogLine]:
     resource_type, name = resource
     if resource_type == BACKUP_RESOURCE:
-        yield "backup complete", ()
         return
     label, definitions = CONFIG_RESOURCE_TYPES.get(resource_type, (str(resource_type), {}))
 

@@ -13,7 +13,7 @@ def describe_error(error: OSError) -> str:
         return str(verify_message)
     if isinstance(error, TimeoutError):
         return "timed out"
-    if type(error).__name__ == "SSLEOFError":
+    if type(error).__name__ in ("SSLEOFError", "SSLZeroReturnError"):
         return "connection closed"
     if reason := getattr(error, "reason", None):
         return str(reason).lower().replace("_", " ")

@@ -87,7 +87,7 @@ class BrokerMode(Protocol):
 
     @property
     def backups(self) -> BackupManager | None:
-        """Takes backups, unless the mode has its own way to keep the data."""
+        """Takes backups. It is None in a cluster."""
 
     def lifecycle_steps(self, shared: SharedSteps) -> Sequence[LifecycleStep]:
         """Return all steps after the HTTP server's."""

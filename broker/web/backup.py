@@ -1,7 +1,7 @@
 """The routes that `odradek backup create` uses. They are served even when the console is disabled.
 
-`POST /backup` responds with the archive. The client then sends its time to `POST /backup/result` if it has stored the
-archive, or gets the reason for an incomplete one from `GET /backup/result`.
+`POST /backup` responds with the archive. The client then sends the backup's time to `POST /backup/result` if it has
+stored the archive, or gets the reason for an incomplete one from `GET /backup/result`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse, Http
 from odradek.config.views import parse_super_users
 
 CONFLICT = "409 Conflict"
-MAX_CONCURRENT_REQUESTS = 2
-"""One backup, and one request that would otherwise wait for it."""
+MAX_CONCURRENT_REQUESTS = 4
+"""One user gets half of the slots, so a running backup does not delay that user's other requests."""
 
 
 class BackupRoutes:

@@ -150,7 +150,7 @@ class HttpResponse(NamedTuple):
     file_name: str = ""
     """If set, a browser saves the body under this name, which must not need escaping."""
     chunks: AsyncGenerator[bytes, None] | None = None
-    """Replaces a body that is too large for memory. It may raise HttpError, which after its first chunk disconnects."""
+    """Replaces a body that is too large for memory. An HttpError after the first chunk closes the connection."""
 
 
 class HttpError(Exception):

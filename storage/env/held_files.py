@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os.path
 from collections.abc import Callable
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.env.threads import Threads
@@ -52,6 +52,11 @@ class HeldDir:
             self._original_names[location] = original_name
 
 
+class _HeldFile(NamedTuple):
+    directory: HeldDir
+    original_name: str
+
+
 class HeldFiles:
     """The held files of one log directory. All methods except `hold` block, and may run in any thread.
 
@@ -90,15 +95,18 @@ class HeldFiles:
 
     def release(self, directory: HeldDir, name: str | None = None) -> None:
         """Stop holding a file, or the directory with all its remaining files. May raise OSError."""
+        paths = []
         with self._lock:
             for each in list(directory.locations) if name is None else [name]:
                 if (path := directory.locations.get(each, "")) in self._retained_sizes:
                     self.retained_bytes -= self._retained_sizes.pop(path)
-                    self._posix.unlink(path)
+                    paths.append(path)
                 directory.set_location(each, "")
             if name is None:
                 self._dirs.pop(directory.path, None)
                 directory.locations.clear()
+        for path in paths:  # without the lock, because a rename must not wait for the deletion of a large file
+            self._posix.unlink(path)
 
     def close(self) -> None:
         """Release all files. May raise OSError."""
@@ -110,20 +118,20 @@ class HeldFiles:
         self._posix.remove_dir(self._retained_dir)
 
     def unlink(self, path: str) -> None:
-        """Replace `PosixFileSystem.unlink`."""
+        """Unlink a file, or retain it if it is held."""
         if self._find(path) is not None:
             with self._lock:
                 self._retain(path)
         self._posix.unlink(path)
 
     def rename(self, source: str, target: str) -> None:
-        """Replace `PosixFileSystem.rename`."""
+        """Rename a file or a directory, and update the locations of the held files."""
         if source not in self._dirs and self._find(source) is None and self._find(target) is None:
             return self._posix.rename(source, target)
         with self._lock:
             # A second compaction overwrites the `.deleted` files of the first. A file that still has its original name
             # is overwritten only by a repaired version, and that replacement must stay atomic.
-            if (held := self._find(target)) is not None and held[1] != os.path.basename(target):
+            if (held := self._find(target)) is not None and held.original_name != os.path.basename(target):
                 self._retain(target)
             try:
                 self._posix.rename(source, target)
@@ -132,16 +140,15 @@ class HeldFiles:
                     self.failure = f"cannot rename {source}: {error.strerror}"
                 raise
             if (held := self._find(source)) is not None:
-                held[0].set_location(held[1], os.path.basename(target))
+                held.directory.set_location(held.original_name, os.path.basename(target))
             elif (directory := self._dirs.pop(source, None)) is not None:
                 directory.path, self._dirs[target] = target, directory
 
-    def _find(self, path: str) -> tuple[HeldDir, str] | None:
-        """Return the directory and the original name of the held file at `path`."""
+    def _find(self, path: str) -> _HeldFile | None:
         parent, name = os.path.split(path)
         if self.failure or (directory := self._dirs.get(parent)) is None:
             return None
-        return None if (original_name := directory.find(name)) is None else (directory, original_name)
+        return None if (original_name := directory.find(name)) is None else _HeldFile(directory, original_name)
 
     def _retain(self, path: str) -> None:
         if (held := self._find(path)) is None or not self._posix.exists(path):
@@ -154,7 +161,7 @@ class HeldFiles:
             self._posix.rename(path, target)
             self._retained_sizes[target] = size_bytes
             self.retained_bytes += size_bytes
-            held[0].set_location(held[1], target)
+            held.directory.set_location(held.original_name, target)
             self.check_space(self._posix.space(target).usable_bytes)
         except OSError as error:
             self.failure = f"cannot keep {path}: {error.strerror}"

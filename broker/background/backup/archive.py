@@ -207,12 +207,12 @@ class ArchiveReader:
         except (tarfile.TarError, ValueError, LookupError, RecursionError):
             header = None
         if header is None:
-            problem = "the backup is damaged" if position else "this is not a backup, or it is compressed"
+            problem = "the backup is damaged" if position else "this is not a backup, or it must be decompressed first"
             raise BackupError(f"{problem}: there is no tar header at byte {position:,}")
-        is_plain_file = header.type == tarfile.REGTYPE and not header.issparse() and header.size >= 0
-        if position and not (is_plain_file and 0 <= header.mtime * 1000 < _MAX_TIME_MS):
+        is_regular_file = header.type == tarfile.REGTYPE and not header.issparse() and header.size >= 0
+        if position and not (is_regular_file and 0 <= header.mtime * 1000 < _MAX_TIME_MS):
             raise BackupError(f"the backup contains the unexpected file {header.name[:300]!r}")
-        name = header.name if is_plain_file else ""
+        name = header.name if is_regular_file else ""
         return Member(name, header.size, int(header.mtime) if position else 0, self._read_content(name, header.size))
 
     def _read_content(self, name: str, size_bytes: int) -> Iterator[bytes]:

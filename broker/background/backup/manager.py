@@ -75,6 +75,7 @@ class BackupManager:
             raise BackupError("the broker has not sent this backup since it started")
         if time_ms != get_last_backup_ms(self._source.controller.image):
             await self._source.controller.execute(lambda _: ControllerResult(set_last_backup_ms(time_ms), None))
+            logger.info("backup complete")
 
     async def close(self) -> None:
         """End the running backup, and release its files."""

@@ -60,6 +60,11 @@ class _Cut(NamedTuple):
     """The partitions that have appends only in memory, with their end offsets."""
 
 
+def _raise_trim_threshold() -> None:
+    """Make glibc reuse the pages of chunks without faults. It adapts its thresholds to the largest freed block."""
+    bytes(8 * CHUNK_BYTES)
+
+
 class BackupStream:
     """A backup, from its cut to the release of its files.
 
@@ -80,9 +85,7 @@ class BackupStream:
     async def read(self) -> AsyncGenerator[bytes, None]:
         """Yield the archive in chunks of about CHUNK_BYTES, or raise BackupError."""
         try:
-            bytes(
-                8 * CHUNK_BYTES
-            )  # freeing it raises glibc's trim threshold, so that chunks reuse pages without faults
+            _raise_trim_threshold()
             cut, writer = await self._wait_for_cut(), archive.ArchiveWriter()
             logs_by_disk: dict[Disk, list[LogCut]] = {disk: [] for disk in self._held_files}
             async for log in sliced(cut.logs):
@@ -100,7 +103,7 @@ class BackupStream:
             while chunk := await self._read_chunk(None, pieces):
                 yield chunk
         except (BackupError, OSError, StorageFailure, PartitionError) as error:
-            self._check()  # prefer the cause to a missing file that results from it
+            self._update_failure()  # prefer the cause to a missing file that results from it
             self.failure = self.failure or str(error) or "the logs were not ready in time"
             raise BackupError(self.failure) from None
         finally:
@@ -125,7 +128,7 @@ class BackupStream:
     def _try_cut(self) -> _Cut | None:
         """Take the cut and hold its files. Return None while groups are loading or a topic is being deleted."""
         source, image = self._source, self._source.controller.image
-        if self._check():
+        if self._update_failure():
             raise BackupError(self.failure)
         if offline := source.partitions.list_offline():
             raise BackupError(f"partition {min(offline)} is offline; repair it, or delete its topic")
@@ -156,7 +159,7 @@ class BackupStream:
 
     # --- holding the files ---
 
-    def _check(self) -> str:
+    def _update_failure(self) -> str:
         """Update and return `failure`."""
         for log_dir in self._source.logs.dirs:
             if not log_dir.is_online:
@@ -168,7 +171,7 @@ class BackupStream:
 
     async def _hold_until_end(self) -> None:
         """Run independently of `read`, which a stalled client suspends."""
-        while not self._has_ended.is_set() and not self._check():
+        while not self._has_ended.is_set() and not self._update_failure():
             with suppress(TimeoutError):
                 async with timeout(CHECK_INTERVAL_S):
                     await self._has_ended.wait()
@@ -194,7 +197,9 @@ class BackupStream:
 
         run = partial(self._source.executors.run, Pool.BACKGROUND, read, disk=disk)
         chunk = await (run() if disk is None else unless_stalled(run, disk))
-        if self._check():  # after the read, which may have found another file under a name that is no longer held
+        if (
+            self._update_failure()
+        ):  # after the read, which may have found another file under a name that is no longer held
             raise BackupError(self.failure)
         return chunk
 
@@ -263,7 +268,7 @@ class BackupStream:
                 yield data
 
         # An epoch without records is omitted, so that a restart does not change the bytes of an idle log.
-        if epochs := [entry for entry in cut.epochs if entry[1] < cut.end_offset]:
+        if epochs := [(epoch, offset) for epoch, offset in cut.epochs if offset < cut.end_offset]:
             yield archive.create_member(f"{tp}/{LEADER_EPOCH_CHECKPOINT}", format_leader_epochs(epochs))
         for name, size_bytes in cut.list_files():
             if size_bytes is None:

@@ -24,6 +24,8 @@ from odradek.storage.env.posix import PosixFileSystem
 TIMEOUT_S = 120.0
 MAX_ERROR_BYTES = 4096
 MAX_UNSYNCED_BYTES = 8 * 1024 * 1024
+OVERHEAD_BYTES_PER_PARTITION = 4096
+CLIENT_FILE_HINT = "pass the client properties of a super user with --command-config"
 
 
 class BackupClient:
@@ -62,11 +64,16 @@ class BackupClient:
                 if response.status != 200:
                     raise BackupError(f"{self._url}: {_describe_error(response.status, response.read_into)}")
                 has_begun = True
-                return verify_archive(cast(BinaryIO, source), progress, "backing up")
+                reader = ArchiveReader(cast(BinaryIO, source))
+                _check_free_space(output, reader)
+                verify_archive(reader, progress, "backing up")
+                return reader
         except HttpClientError as error:
             if has_begun:
                 raise BackupError(f"the backup is incomplete: {self._fetch_failure() or error}") from None
-            hint = "pass the address of the broker's odradek.http.listener as --url http[s]://HOST:PORT"
+            hint = "check that the broker is running, and that --url is its odradek.http.listener"
+            if self._url.startswith("https:") and self._config.ssl_context is None:
+                hint = CLIENT_FILE_HINT
             raise BackupError(f"cannot connect to {self._url}: {error}; {hint}") from None
 
     def confirm(self, time_ms: int) -> bool:
@@ -96,7 +103,7 @@ def _describe_error(status: int, read_into: Callable[[Any], int]) -> str:
     reason = body[: read_into(body)].decode(errors="replace").strip()
     if status == 404:
         return "this server does not offer backups"
-    hint = "; pass the client properties of a super user with --command-config" if status == 401 else ""
+    hint = f"; {CLIENT_FILE_HINT}" if status == 401 or reason.startswith("use https") else ""
     return (reason or f"HTTP status {status}") + hint
 
 
@@ -124,14 +131,21 @@ class _Tee(io.RawIOBase):
         return count
 
 
-def verify_archive(source: BinaryIO, progress: Progress, label: str) -> ArchiveReader:
-    """Read a whole archive and return its reader, or raise BackupError."""
-    reader = ArchiveReader(source)
+def _check_free_space(output: BinaryIO, reader: ArchiveReader) -> None:
+    """Raise BackupError if the archive would fill its volume, which the broker may use too."""
+    if stat.S_ISREG(os.fstat(output.fileno()).st_mode) and (space := os.fstatvfs(output.fileno())).f_blocks:
+        size_bytes = sum(entry.size_bytes + OVERHEAD_BYTES_PER_PARTITION for entry in reader.partitions)
+        needed_bytes, free_bytes = size_bytes + size_bytes // 10, space.f_bavail * space.f_frsize
+        if needed_bytes > free_bytes:
+            raise BackupError(f"the backup needs {needed_bytes:,} bytes, and its destination has {free_bytes:,} free")
+
+
+def verify_archive(reader: ArchiveReader, progress: Progress, label: str) -> None:
+    """Read the rest of an archive, or raise BackupError."""
     with progress(label, sum(entry.size_bytes for entry in reader.partitions)) as counter:
         for _, member in reader.read_logs():
             for piece in member.content:
                 counter.advance(len(piece) if member.name.endswith(".log") else 0)
-    return reader
 
 
 @contextmanager

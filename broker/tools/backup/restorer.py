@@ -116,11 +116,12 @@ class BackupRestore:
             for entry, member in self._reader.read_logs():
                 path = os.path.join(self._get_log_dir(entry).path, member.name)
                 os.makedirs(os.path.dirname(path), exist_ok=True)
+                is_segment = member.name.endswith(names.LOG_SUFFIX)
                 with open(path, "wb") as file:
                     for piece in member.content:
                         file.write(piece)
-                        counter.advance(len(piece) if member.mtime_s else 0)
-                if member.mtime_s:  # retention uses it
+                        counter.advance(len(piece) if is_segment else 0)
+                if is_segment:  # retention uses this time
                     self._fs.set_mtime_ms(path, member.mtime_s * 1000)
 
     def _convert_metadata(self, image: MetadataImage) -> MetadataImage:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -80,12 +81,12 @@ def _open_input(path: str) -> Iterator[BinaryIO]:
 
 def _verify(options: argparse.Namespace) -> None:
     with _open_input(options.file) as file:
-        reader = verify_archive(file, ProgressBar, "verifying")
+        verify_archive(reader := ArchiveReader(file), ProgressBar, "verifying")
     if options.json:
         return print_json(_to_json(reader.manifest) | {"partitions": list(map(_to_json, reader.partitions))})
     rows = []
-    for topic, group in groupby(reader.partitions, attrgetter("topic")):
-        entries = list(group)
+    topics = {topic: list(group) for topic, group in groupby(reader.partitions, attrgetter("topic"))}
+    for topic, entries in sorted(topics.items(), key=lambda item: (item[0].startswith("_"), item[0])):
         size = f"{format_si(sum(entry.size_bytes for entry in entries))}B"
         offsets = " ".join(f"{entry.start_offset}-{entry.end_offset}" for entry in entries[:MAX_LISTED_NAMES])
         rows.append((topic, len(entries), size, offsets + (" ..." if len(entries) > MAX_LISTED_NAMES else "")))
@@ -111,7 +112,12 @@ def _restore(options: argparse.Namespace) -> None:
             restore.run()
         except (RestoreError, InvalidConfig) as error:
             raise BackupError(str(error)) from None
-        except (BackupError, OSError, StorageError, MetadataError, KafkaError, ProtocolError, RecordsError) as error:
+        except OSError as error:
+            raise BackupError(f"{error.filename or options.to}: {error.strerror}; nothing was restored") from None
+        except KeyboardInterrupt:
+            print("odradek: interrupted; nothing was restored, and the command can be repeated", file=sys.stderr)
+            raise
+        except (BackupError, StorageError, MetadataError, KafkaError, ProtocolError, RecordsError) as error:
             raise BackupError(f"{error}; nothing was restored") from None
     lines = [f"restored a {_summarize(reader)}", *_list_caveats(reader)]
     if restore.aborted_ids:
@@ -121,10 +127,14 @@ def _restore(options: argparse.Namespace) -> None:
             f"warning: within an hour, retention deletes restored records of {_list_names(expiring)}; to keep them, "
             "start the broker with --override odradek.log.retention.enable=false"
         )
+    if foreign := [
+        path for path in options.to.split(",") if os.path.isdir(path) and os.stat(path).st_uid != os.geteuid()
+    ]:
+        lines.append(f"warning: {foreign[0]} belongs to another user, who needs `chown -R` to use the restored files")
     metadata_dir = f", metadata.log.dir={options.metadata_log_dir}" if options.metadata_log_dir else ""
     lines += [
         "",
-        "Next steps:",
+        "To test the copy, serve it on other ports. To replace the original broker with it:",
         "1. Stop all clients. Records after the backup are lost, and their offsets will be reused.",
         f"2. Start the broker with its usual config, log.dirs={options.to}{metadata_dir} and "
         f"node.id={reader.manifest.node_id}.",
@@ -134,7 +144,8 @@ def _restore(options: argparse.Namespace) -> None:
     if reader.manifest.object_store_url:
         lines.append(
             "The broker only reads the object store. If it replaces the original broker, run "
-            "`odradek restore server.properties --take-over` before step 2."
+            "`odradek restore server.properties --take-over` before step 2. Retention then deletes the tiered "
+            "records that have expired, unless you add --override odradek.log.retention.enable=false."
         )
     print_lines(lines)
 
@@ -145,14 +156,14 @@ def _summarize(reader: ArchiveReader) -> str:
     return (
         f"backup of cluster {to_printable(manifest.cluster_id)} at {time:%Y-%m-%dT%H:%M:%SZ}: "
         f"topics={len({entry.topic for entry in partitions})} partitions={len(partitions)} "
-        f"groups={len(manifest.groups)} size={format_si(sum(entry.size_bytes for entry in partitions))}B"
+        f"groups={len(manifest.groups)} log_size={format_si(sum(entry.size_bytes for entry in partitions))}B"
     )
 
 
 def _list_caveats(reader: ArchiveReader) -> Iterator[str]:
     if url := to_printable(reader.manifest.object_store_url):
         topics = sorted({entry.topic for entry in reader.partitions if entry.local_start_offset > entry.start_offset})
-        detail = f"the older records of {_list_names(topics)} are" if topics else "at that time, no record was"
+        detail = f"the older records of {_list_names(topics)} are" if topics else "no records were stored"
         yield f"tiered data is referenced, not copied: {detail} only in {url}"
     if damaged := [str(entry.tp) for entry in reader.partitions if entry.is_damaged]:
         yield f"warning: the broker already had unreadable records in {_list_names(damaged)}"

@@ -14,7 +14,7 @@ from odradek.broker.client.errors import BrokerConnectionError, ResponseError, i
 from odradek.broker.client.mirrors import describe_mirror
 from odradek.broker.mirror.model import MirrorState
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.output import Column, format_table
+from odradek.broker.tools.cli.output import Column, format_table, to_printable
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.protocol.messages.alter_mirror import AlterMirrorResponse
 from odradek.protocol.messages.describe_mirrors import MirrorDescription, MirrorPartitionStatus
@@ -28,11 +28,6 @@ A failed partition keeps its records. Choose how to continue:
   Retry:                    odradek mirrors --mirror {name} --topics TOPIC --resume
   Keep the copy as it is:   odradek mirrors --mirror {name} --topics TOPIC --promote --force
   Discard and copy again:   odradek mirrors --mirror {name} --topics TOPIC --recopy"""
-
-
-def escape(text: str) -> str:
-    """Replace control characters, because the source and its clients choose parts of errors and notes."""
-    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
 
 
 def to_json(mirror: MirrorDescription) -> dict[str, Any]:
@@ -64,10 +59,10 @@ def to_json(mirror: MirrorDescription) -> dict[str, Any]:
 
 def format_mirror(mirror: MirrorDescription, *, is_verbose: bool) -> Iterator[str]:
     """Yield the lines of `--describe`."""
-    yield f"Mirror: {mirror.name}  State: {mirror.state}  SourceClusterId: {escape(mirror.source_cluster_id)}"
+    yield f"Mirror: {mirror.name}  State: {mirror.state}  SourceClusterId: {to_printable(mirror.source_cluster_id)}"
     if is_verbose:
         for entry in sorted(mirror.configs, key=attrgetter("name")):
-            yield escape(f"  {entry.name}={'[hidden]' if entry.value is None else entry.value}")
+            yield to_printable(f"  {entry.name}={'[hidden]' if entry.value is None else entry.value}")
     yield from (_format_partitions if is_verbose else _format_topics)(_sort(mirror.partitions))
     yield from (line for _, line in _format_problems(mirror))
     for topic, statuses in groupby(_sort(s for s in mirror.partitions if s.gap_end_offset), attrgetter("topic")):
@@ -84,7 +79,9 @@ def format_mirror(mirror: MirrorDescription, *, is_verbose: bool) -> Iterator[st
 
 def format_warnings(mirror: MirrorDescription) -> list[str]:
     """Return a line for each topic that has missed records which its applications may need."""
-    return sorted({f"Warning: {each.topic}: {escape(each.warning)}" for each in mirror.partitions if each.warning})
+    return sorted(
+        {f"Warning: {each.topic}: {to_printable(each.warning)}" for each in mirror.partitions if each.warning}
+    )
 
 
 def format_disk_space(response: AlterMirrorResponse) -> Iterator[str]:
@@ -239,7 +236,7 @@ def _find_missing(mirror: MirrorDescription, topics: Iterable[str]) -> set[str]:
 
 
 def _explain_state(status: MirrorPartitionStatus) -> str:
-    reason = f": {escape(status.error).rstrip('.')}" if status.error else ""
+    reason = f": {to_printable(status.error).rstrip('.')}" if status.error else ""
     return f"Partition {status.topic}-{status.partition} is {status.state}{reason}. See --describe."
 
 
@@ -270,13 +267,13 @@ def _format_problems(mirror: MirrorDescription) -> Iterator[tuple[str, str]]:
     names_by_error: dict[str, list[str]] = {}
     for status in _sort(mirror.partitions):
         if status.state == MirrorState.FAILED:
-            yield status.error, f"Failed: {status.topic}-{status.partition}: {escape(status.error)}"
+            yield status.error, f"Failed: {status.topic}-{status.partition}: {to_printable(status.error)}"
         elif status.error:
             names_by_error.setdefault(status.error, []).append(f"{status.topic}-{status.partition}")
     for error, (first, *others) in names_by_error.items():
-        yield error, f"Retrying: {first}{f' and {len(others)} more' if others else ''}: {escape(error)}"
-    yield from ((error, f"Error: {escape(error)}") for error in mirror.errors)
-    yield from ((note, f"Note: {escape(note)}") for note in mirror.notes)
+        yield error, f"Retrying: {first}{f' and {len(others)} more' if others else ''}: {to_printable(error)}"
+    yield from ((error, f"Error: {to_printable(error)}") for error in mirror.errors)
+    yield from ((note, f"Note: {to_printable(note)}") for note in mirror.notes)
 
 
 def _summarize_lags(statuses: Sequence[MirrorPartitionStatus]) -> tuple[int | None, str | None]:

@@ -11,7 +11,6 @@ from odradek.broker.client.mirrors import AlterMirrorError, alter_mirror, descri
 from odradek.broker.tools.cli.client_options import add_connection_options, load_client_properties, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.mirror_status import (
-    escape,
     format_disk_space,
     format_final_lags,
     format_mirror,
@@ -30,7 +29,7 @@ from odradek.broker.tools.cli.options import (
     parse_key_values,
     require_one_action,
 )
-from odradek.broker.tools.cli.output import print_json, print_lines
+from odradek.broker.tools.cli.output import print_json, print_lines, to_printable
 from odradek.broker.tools.cli.reset_offsets import parse_datetime_ms
 from odradek.config.mirror import split_truststore
 from odradek.config.validation import VALUE_MAX_BYTES
@@ -214,4 +213,4 @@ def _build_configs(options: Namespace) -> dict[str, str | None]:
 def _print_findings(response: AlterMirrorResponse) -> None:
     for level, findings in (("warning", response.warnings), ("error", response.errors)):
         for finding in findings:
-            print(f"odradek: {level}: {escape(finding)}", file=sys.stderr)
+            print(f"odradek: {level}: {to_printable(finding)}", file=sys.stderr)

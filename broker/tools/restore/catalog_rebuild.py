@@ -247,7 +247,8 @@ class CatalogRebuild:
                 index = bisect_right(epochs, segment.end_offset - 1, key=lambda entry: entry[1]) - 1
                 if segment.end_offset > base_offsets[-1] or (index >= 0 and epochs[index][0] != last_epoch(segment)):
                     offsets = range(segment.base_offset, segment.end_offset)
-                    self.report.append(Change(DAMAGED, stored.stem, "does not match the local log", offsets=offsets))
+                    kind = IGNORED if self._take_over else DAMAGED  # the original broker continues after a backup
+                    self.report.append(Change(kind, stored.stem, "does not match the local log", offsets=offsets))
                     continue
             usable.append(stored)
         log_start_offset = max(log_dir.log_start_offset(tp) for log_dir in log_dirs)

@@ -59,20 +59,21 @@ from odradek.storage.types import AppendOrigin, TopicPartition
 # Neither the store nor a backup knows the leader epochs and ids that were used later, by the lost broker or by one
 # restored earlier. Clients that survived still use them, so they restart above a value derived from the time.
 _EPOCH_MARGIN = 1_000
-_MS_PER_EPOCH = 60_000
 _PRODUCER_IDS_PER_MS = 1_000
-_SCHEMA_ID_ORIGIN_S = 1_735_689_600  # schema ids have 31 bits, so they restart at the number of seconds since 2025
+_TIME_ORIGIN_S = 1_735_689_600  # leader epochs and schema ids have 31 bits, so they count the seconds since 2025
 
 
 def skip_leader_epochs(known_epoch: int, now_ms: int) -> int:
     """Return the leader epoch for restored partitions, given the highest one that is known."""
-    return max(known_epoch + _EPOCH_MARGIN, now_ms // _MS_PER_EPOCH)
+    return max(known_epoch + _EPOCH_MARGIN, now_ms // 1000 - _TIME_ORIGIN_S)
 
 
 def skip_used_ids(image: MetadataImage, now_ms: int) -> list[object]:
     """Return the metadata records that skip the producer ids and schema ids that may have been used after `image`."""
     next_producer_id = max(now_ms * _PRODUCER_IDS_PER_MS, image.next_producer_id + BLOCK_SIZE)
-    schema_id_count = max(SCHEMA_ID_GAP, now_ms // 1000 - _SCHEMA_ID_ORIGIN_S - count_skipped_ids(image))
+    schema_id_count = now_ms // 1000 - _TIME_ORIGIN_S - count_skipped_ids(image)
+    if schema_id_count < SCHEMA_ID_GAP:  # after a recent restore; a fixed gap would be the same in each copy
+        schema_id_count = SCHEMA_ID_GAP + schema_id_count % SCHEMA_ID_GAP
     producer_ids = ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=next_producer_id)
     return [producer_ids, *skip_schema_ids(image, schema_id_count)]
 

@@ -9,12 +9,16 @@ import stat
 import tarfile
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
 
 from odradek.broker.background.backup.archive import CHECKSUMS, MANIFEST, ArchiveWriter, create_member
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.schema_ids import SCHEMA_ID_GAP, count_skipped_ids
+from odradek.broker.tools.restore.restorer import skip_leader_epochs, skip_used_ids
 from tests.support.brokers.log_dirs import create_in, log_dirs, new_directories, replica_locations
 from tests.support.brokers.process import BrokerFactory, BrokerProcess, BrokerStartupError
 from tests.support.clients import cli
@@ -104,6 +108,23 @@ def test_all_state_is_restored_and_no_id_is_reused(broker_factory: BrokerFactory
         assert client.append("orders", batches.from_values("new")) == 6
     assert register(registry_url, "a") == first_schema_id and register(registry_url, "c") > used_schema_id + 90_000
     assert " WARNING " not in copy.log_text()
+
+
+def test_two_restores_of_a_restored_broker_get_different_ids() -> None:
+    def restore_at(image: MetadataImage, time_s: int) -> MetadataImage:
+        _, record = skip_used_ids(image, time_s * 1000)
+        return replace(image, configs={(record.resource_type, record.resource_name): {record.name: record.value}})
+
+    start_s = 1_800_000_000
+    first = restore_at(MetadataImage(cluster_id="c"), start_s)
+    base, second, third = map(
+        count_skipped_ids, (first, *(restore_at(first, start_s + age_s) for age_s in (3600, 7200)))
+    )
+    assert base + SCHEMA_ID_GAP <= second and second + 3600 <= third
+    epoch = skip_leader_epochs(0, start_s * 1000)
+    assert (
+        epoch < skip_leader_epochs(epoch, (start_s + 3600) * 1000) < skip_leader_epochs(epoch, (start_s + 3660) * 1000)
+    )
 
 
 @pytest.mark.parametrize("version", [3, 5], ids=["same epoch", "new epoch for each transaction"])

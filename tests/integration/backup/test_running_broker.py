@@ -70,7 +70,7 @@ def test_files_of_the_cut_outlast_all_maintenance(broker_factory: BrokerFactory,
         expected = {topic: client.fetch_all(topic) for topic in ("trimmed", "moved", "recreated", "compacted")}
 
         with pause_backup(broker) as backup:
-            assert "in progress" in try_backup(broker, tmp_path / "second.tar").stderr
+            assert "another backup" in try_backup(broker, tmp_path / "second.tar").stderr
             for _ in range(3):  # each pass overwrites the `.deleted` files of the previous one
                 overwrite_key(client, "compacted")
             assert delete_records(client, "trimmed", 3).error_code == 0
@@ -146,6 +146,16 @@ def test_disk_space_has_priority_over_a_backup(broker_factory: BrokerFactory, tm
             broker.close()
 
 
+@pytest.mark.external
+def test_archive_does_not_fill_its_volume(broker_factory: BrokerFactory, tmp_path: Path) -> None:
+    if reason := mounts.unavailable_reason():
+        skip_or_fail(reason)
+    broker = broker_factory(EAGER_MAINTENANCE, start=False)
+    with mounts.mounted(tmp_path / "disk", size_bytes=16 * mounts.MIB) as disk, start_with_ballast(broker):
+        assert "the backup needs" in try_backup(broker, disk.path / "backup.tar").stderr
+        assert not list(disk.path.glob("backup*"))
+
+
 def test_restored_copy_only_reads_the_object_store(broker_factory: BrokerFactory, tmp_path: Path) -> None:
     store, path = tmp_path / "store", tmp_path / "backup.tar"
     original = broker_factory(tiered.tiered_properties(store))
@@ -153,6 +163,8 @@ def test_restored_copy_only_reads_the_object_store(broker_factory: BrokerFactory
         tiered.create_tiered_topic(client, "t", segment_ms="1")
         tiered.wait_until_remote_only(original, "t", tiered.append_numbered(client, "t", 4))
     assert f"the older records of t are only in {store.as_uri()}" in back_up(original, path)
+    with original.connect() as client:
+        tiered.wait_until_remote_only(original, "t", tiered.append_numbered(client, "t", 4))
     original.stop()
     shutil.rmtree(store / "claims")  # the copy must not depend on another broker's claim
     copy = BrokerProcess(tmp_path / "copy", tiered.tiered_properties(store))
@@ -171,7 +183,7 @@ def test_restored_copy_only_reads_the_object_store(broker_factory: BrokerFactory
 
         assert lost_broker.restore(copy, "--take-over").code == 0
         copy.start()
-        eventually(lambda: tiered.remote_base_offsets(copy, "t") == [2, 3, 4])
+        eventually(lambda: tiered.remote_base_offsets(copy, "t") == [2, 3, 4, 4, 5, 6])  # three are the original's
     finally:
         copy.close()
 

@@ -59,6 +59,22 @@ def test_testcontainers_for_node(tmp_path: Path, kcat: str) -> None:
 
 
 @pytest.mark.image
+def test_backup_of_a_container(tmp_path: Path) -> None:
+    [recipe] = code_blocks("how-to/backup", heading="Back up a container")
+    script = f"""docker() {{ podman --url "$DOCKER_HOST" "$@"; }}
+        cd {tmp_path}
+        docker run --detach --name broker --env KAFKA_ODRADEK_HTTP_DATA_ACCESS=open {DOCUMENTED_NAME} >&2
+        echo order-1 | docker exec --interactive broker odradek produce orders
+        {{ {recipe}
+        }} >&2
+        docker run --detach --name copy --volume restored:/var/lib/kafka/data {DOCUMENTED_NAME} >&2
+        docker exec copy odradek consume orders --exit-at-end"""
+    with run_podman() as podman:
+        assert podman.run("bash", "-ec", script).stdout == "order-1\n"
+    assert (tmp_path / "backup.tar").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.image
 def test_testcontainers_for_python() -> None:
     variables = (*TESTCONTAINERS_VARIABLES, "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1")
     command = (sys.executable, "-m", "pytest", "--noconftest", "-p", "no:cacheprovider", EXAMPLE)

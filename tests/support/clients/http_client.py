@@ -11,7 +11,8 @@ from typing import NamedTuple
 from odradek.broker.web.console import ASSET_CONTENT_TYPES, FormPath, PagePath
 from odradek.broker.web.health import METRICS_PATH, PROBE_PATHS
 
-HTTP_ROUTES = [METRICS_PATH, *PROBE_PATHS, *map(str, (*PagePath, *ASSET_CONTENT_TYPES, *FormPath))]
+HTTP_ROUTES = [METRICS_PATH, *PROBE_PATHS, "/backup", "/backup/result"]
+HTTP_ROUTES += [*map(str, (*PagePath, *ASSET_CONTENT_TYPES, *FormPath))]
 """The paths of `MonitoringServer.routes`, for tests that need them before a broker runs."""
 
 
