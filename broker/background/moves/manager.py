@@ -44,7 +44,7 @@ from odradek.storage.dirs.future_logs import FutureLogCreation
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.dirs.registry import FutureLog
-from odradek.storage.errors import LogClosed, StorageError, StorageFailure
+from odradek.storage.errors import DiskBusy, LogClosed, StorageError, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.names import FUTURE_DIR_SUFFIX, MAX_NAME_LENGTH, suffixed_dir_name
 from odradek.storage.types import TopicPartition
@@ -57,6 +57,9 @@ partition's appends for longer.
 """
 
 T = TypeVar("T")
+
+BUSY_RETRY_MS = 10
+"""An isolated disk opens each closed segment in the background, which is not an error."""
 
 logger = logging.getLogger(__name__)
 
@@ -451,10 +454,14 @@ class AlterLogDirsManager:
     def _schedule_retry(self, move: LogDirMove, failure: Exception) -> None:
         """Back off after a failure and log it, rate-limiting repeated errors."""
         now_ns = self.monotonic_ns()
-        move.retry_at_ns = now_ns + self._config.backoff_ms * 1_000_000
-        message = str(failure)
-        if move.error_log.allow(now_ns) or message != move.last_error:
-            logger.warning("move delayed by error topic=%s partition=%d reason=%s", *move.tp, message)
-        move.last_error = message or type(failure).__name__
+        is_busy = isinstance(failure, StorageFailure) and isinstance(failure.os_error, DiskBusy)
+        if is_busy and not (move.source.disk.is_stalled or move.destination.disk.is_stalled):
+            move.retry_at_ns = now_ns + BUSY_RETRY_MS * 1_000_000
+        else:
+            move.retry_at_ns = now_ns + self._config.backoff_ms * 1_000_000
+            message = str(failure)
+            if move.error_log.allow(now_ns) or message != move.last_error:
+                logger.warning("move delayed by error topic=%s partition=%d reason=%s", *move.tp, message)
+            move.last_error = message or type(failure).__name__
         if self._moves.get(move.tp) is move:
             self._worker_for(move).delay(move)

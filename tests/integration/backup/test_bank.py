@@ -177,6 +177,7 @@ def test_each_backup_has_a_balanced_ledger(broker_factory: BrokerFactory, tmp_pa
                 retained_count += len(list_retained_files(broker))
                 backup.finish(path)
     assert retained_count and "segments expired partition=expiring-0" in broker.log_text()
+    assert "not open yet" not in broker.log_text()  # a closed segment must not delay a move
     broker.stop()
     for number, (path, acknowledged) in enumerate(backups.items()):
         copy = BrokerProcess(tmp_path / f"copy-{number}")

@@ -63,11 +63,12 @@ def test_backup_of_a_container(tmp_path: Path) -> None:
     [recipe] = code_blocks("how-to/backup", heading="Back up a container")
     script = f"""docker() {{ podman --url "$DOCKER_HOST" "$@"; }}
         cd {tmp_path}
-        docker run --detach --name broker --env KAFKA_ODRADEK_HTTP_DATA_ACCESS=open {DOCUMENTED_NAME} >&2
+        run() {{ docker run --detach --env ODRADEK_WAIT_FOR_BROKER=1 "$@" >&2; }}
+        run --name broker --env KAFKA_ODRADEK_HTTP_DATA_ACCESS=open {DOCUMENTED_NAME}
         echo order-1 | docker exec --interactive broker odradek produce orders
         {{ {recipe}
         }} >&2
-        docker run --detach --name copy --volume restored:/var/lib/kafka/data {DOCUMENTED_NAME} >&2
+        run --name copy --volume restored:/var/lib/kafka/data {DOCUMENTED_NAME}
         docker exec copy odradek consume orders --exit-at-end"""
     with run_podman() as podman:
         assert podman.run("bash", "-ec", script).stdout == "order-1\n"
