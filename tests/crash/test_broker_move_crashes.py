@@ -48,6 +48,7 @@ def _disable_fsync(no_fsync, monkeypatch):
     """Skip real fsyncs; CrashFS tracks durability itself."""
     monkeypatch.setattr("odradek.broker.background.moves.move.GIL_YIELD_SECONDS", 0)
     monkeypatch.setattr("odradek.storage.log.copier.FLUSH_INTERVAL_BYTES", 700)
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)  # or the number of calls depends on the CPU load
 
 
 def append_next_batch(broker: MovingBroker, number: int) -> None:
