@@ -72,6 +72,11 @@ class StorageFailure(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
         return cause is not None and (isinstance(cause, DiskFull | DiskBusy) or cause.errno in DESCRIPTOR_ERRNOS)
 
     @property
+    def is_busy(self) -> bool:
+        """Whether the cause is DiskBusy, so that the operation can be retried when the disk has responded."""
+        return isinstance(self.os_error, DiskBusy)
+
+    @property
     def os_error(self) -> OSError | None:
         """The error that caused the failure, if any."""
         cause = self.__cause__ if self.__suppress_context__ else self.__context__  # mypyc ignores `raise ... from`

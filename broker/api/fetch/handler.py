@@ -77,7 +77,6 @@ from odradek.protocol.messages.fetch import (
 from odradek.storage.delivery.watermark import ScanBudget
 from odradek.storage.errors import (
     CheckPending,
-    DiskBusy,
     OffsetInRemoteTier,
     OffsetOutOfRange,
     RemoteStorageError,
@@ -458,7 +457,7 @@ class _FetchReader:
             cached.watch(partition)
         except (PartitionError, StorageError) as failure:
             self.bytes_read -= release_records(result)
-            if partition is not None and isinstance(failure, StorageFailure) and isinstance(failure.os_error, DiskBusy):
+            if partition is not None and isinstance(failure, StorageFailure) and failure.is_busy:
                 self._has_busy_read = True
                 cached.watch(partition)
                 partition.wake_when_disk_responds()

@@ -66,7 +66,7 @@ from odradek.protocol.messages.share_fetch import (
     ShareFetchRequest,
     ShareFetchResponse,
 )
-from odradek.storage.errors import CheckPending, DiskBusy, RemoteStorageError, StorageError, StorageFailure
+from odradek.storage.errors import CheckPending, RemoteStorageError, StorageError, StorageFailure
 
 MAX_MEMBER_ID_LENGTH: Final = 36
 RECORD_LIMIT_MODE: Final = 1
@@ -490,7 +490,7 @@ class DelayedShareFetch(DelayedOperation):
     def _record_failure(self, key: TopicIdPartition, share_partition: SharePartition, failure: Exception) -> bool:
         """Record a partition's error and return True, or return False if the read will be retried."""
         partitions, partition = self._api.fetch.partitions, share_partition.partition
-        is_busy = isinstance(failure, StorageFailure) and isinstance(failure.os_error, DiskBusy)
+        is_busy = isinstance(failure, StorageFailure) and failure.is_busy
         if share_partition.failure is None and (is_busy or isinstance(failure, CheckPending)):
             partition.wake_when_disk_responds()
             return False

@@ -164,6 +164,7 @@ class ArchiveReader:
 
     Attributes:
         metadata: The encoded snapshot.
+        log_bytes: The total size of the batches, according to the manifest.
 
     Raises:
         BackupError: The archive is not a backup, or is damaged or incomplete. The methods raise it too.
@@ -175,6 +176,7 @@ class ArchiveReader:
         self._tar: tarfile.TarFile | None = None
         self.manifest, self.partitions = _decode_manifest(self._read_expected(MANIFEST))
         self.metadata = self._read_expected(METADATA)
+        self.log_bytes = sum(entry.size_bytes for entry in self.partitions)
 
     def read_logs(self) -> Iterator[tuple[PartitionEntry, Member]]:
         """Yield the files of the logs, whose names are safe as relative paths, and then compare the checksums."""

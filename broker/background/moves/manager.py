@@ -44,7 +44,7 @@ from odradek.storage.dirs.future_logs import FutureLogCreation
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.dirs.registry import FutureLog
-from odradek.storage.errors import DiskBusy, LogClosed, StorageError, StorageFailure
+from odradek.storage.errors import LogClosed, StorageError, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.names import FUTURE_DIR_SUFFIX, MAX_NAME_LENGTH, suffixed_dir_name
 from odradek.storage.types import TopicPartition
@@ -454,7 +454,7 @@ class AlterLogDirsManager:
     def _schedule_retry(self, move: LogDirMove, failure: Exception) -> None:
         """Back off after a failure and log it, rate-limiting repeated errors."""
         now_ns = self.monotonic_ns()
-        is_busy = isinstance(failure, StorageFailure) and isinstance(failure.os_error, DiskBusy)
+        is_busy = isinstance(failure, StorageFailure) and failure.is_busy
         if is_busy and not (move.source.disk.is_stalled or move.destination.disk.is_stalled):
             move.retry_at_ns = now_ns + BUSY_RETRY_MS * 1_000_000
         else:

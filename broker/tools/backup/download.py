@@ -134,7 +134,7 @@ class _Tee(io.RawIOBase):
 def _check_free_space(output: BinaryIO, reader: ArchiveReader) -> None:
     """Raise BackupError if the archive would fill its volume, which the broker may use too."""
     if stat.S_ISREG(os.fstat(output.fileno()).st_mode) and (space := os.fstatvfs(output.fileno())).f_blocks:
-        size_bytes = sum(entry.size_bytes + OVERHEAD_BYTES_PER_PARTITION for entry in reader.partitions)
+        size_bytes = reader.log_bytes + OVERHEAD_BYTES_PER_PARTITION * len(reader.partitions)
         needed_bytes, free_bytes = size_bytes + size_bytes // 10, space.f_bavail * space.f_frsize
         if needed_bytes > free_bytes:
             raise BackupError(f"the backup needs {needed_bytes:,} bytes, and its destination has {free_bytes:,} free")
@@ -142,7 +142,7 @@ def _check_free_space(output: BinaryIO, reader: ArchiveReader) -> None:
 
 def verify_archive(reader: ArchiveReader, progress: Progress, label: str) -> None:
     """Read the rest of an archive, or raise BackupError."""
-    with progress(label, sum(entry.size_bytes for entry in reader.partitions)) as counter:
+    with progress(label, reader.log_bytes) as counter:
         for _, member in reader.read_logs():
             for piece in member.content:
                 counter.advance(len(piece) if member.name.endswith(".log") else 0)

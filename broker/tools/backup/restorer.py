@@ -112,7 +112,7 @@ class BackupRestore:
         return self._dirs.log_dirs[entry.log_dir % len(self._dirs.log_dirs)]
 
     def _extract(self) -> None:
-        with self._progress("extracting", sum(entry.size_bytes for entry in self._reader.partitions)) as counter:
+        with self._progress("extracting", self._reader.log_bytes) as counter:
             for entry, member in self._reader.read_logs():
                 path = os.path.join(self._get_log_dir(entry).path, member.name)
                 os.makedirs(os.path.dirname(path), exist_ok=True)

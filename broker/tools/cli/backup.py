@@ -156,7 +156,7 @@ def _summarize(reader: ArchiveReader) -> str:
     return (
         f"backup of cluster {to_printable(manifest.cluster_id)} at {time:%Y-%m-%dT%H:%M:%SZ}: "
         f"topics={len({entry.topic for entry in partitions})} partitions={len(partitions)} "
-        f"groups={len(manifest.groups)} log_size={format_si(sum(entry.size_bytes for entry in partitions))}B"
+        f"groups={len(manifest.groups)} log_size={format_si(reader.log_bytes)}B"
     )
 
 

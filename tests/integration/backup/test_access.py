@@ -1,4 +1,4 @@
-"""Who may take a backup, and which brokers offer one."""
+"""Authentication and authorization of backup requests, and the broker configurations that support backups."""
 
 from __future__ import annotations
 
