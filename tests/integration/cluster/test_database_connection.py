@@ -163,12 +163,14 @@ async def test_a_long_transfer_completes_between_short_calls(postgres: Postgres)
                 await asyncio.sleep(0.01)
 
 
-@pytest.mark.usefixtures("slow_transfers")
-async def test_an_import_completes_despite_a_long_transfer(postgres: Postgres) -> None:
+async def test_an_import_completes_despite_a_long_transfer(postgres: Postgres, request: pytest.FixtureRequest) -> None:
     writer = Writer(1, TOOL_NODE_ID, lambda _: None)
     with closing(ClusterDatabase(postgres.url(postgres.create_database()), writer)) as database:
         await ensure_schema(database.catalog_connection, "cluster", is_active=False)
         await begin_import(database, "source")
+        # The calls above make one attempt, so with the short check interval a busy CPU would look like silence to them.
+        request.getfixturevalue("slow_transfers")
+        database.metadata_connection._check_interval_s = connection_module.MIN_CHECK_INTERVAL_S
         await complete_import(database, 1, b"metadata")
         assert await database.catalog_connection.fetch("SELECT is_active FROM odradek.cluster") == [(True,)]
 
