@@ -46,7 +46,7 @@ nav:
           - how-to/retry-with-backoff.md
           - how-to/deadlines.md
       - Deploy:
-          - how-to/production-checklist.md
+          - how-to/production.md
           - how-to/install.md
           - how-to/containers.md
           - how-to/kubernetes.md

@@ -202,14 +202,21 @@ def render_reference(*, implemented: bool = True) -> str:
     return "\n".join(blocks)
 
 
-def render_effective(resolver: ConfigResolver) -> str:
+def render_effective(resolver: ConfigResolver, defaults: ConfigResolver | None = None) -> str:
     """Render the effective broker config.
+
+    Args:
+        defaults: If given, only keys that are set to another value than in this config are rendered.
 
     Returns:
         One `key=value  # origin` line per key, sorted by name, with passwords and unknown keys masked.
     """
-    static_names = resolver.keys_in_layer(ConfigSource.STATIC_BROKER)
-    return "".join(_render_effective_line(resolver, name) for name in sorted({*BROKER_KEYS, *static_names}))
+    names = set(resolver.keys_in_layer(ConfigSource.STATIC_BROKER))
+    if defaults is None:
+        names.update(BROKER_KEYS)
+    else:
+        names = {name for name in names if name not in BROKER_KEYS or resolver.get(name) != defaults.get(name)}
+    return "".join(_render_effective_line(resolver, name) for name in sorted(names))
 
 
 def _render_effective_line(resolver: ConfigResolver, name: str) -> str:

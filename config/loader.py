@@ -79,13 +79,20 @@ def load_config(
     Raises:
         InvalidConfig: A file cannot be read or the config is invalid.
     """
-    file_values = {} if properties_path is None else read_properties(properties_path)
+    file_values = {} if properties_path is None else _read_config_file(properties_path)
     defaults = {} if defaults_path is None else read_properties(defaults_path)
     return validate_static_config(
         {**file_values, **parse_environment(environ), **parse_overrides(overrides)},
         {**BUILT_IN_DEFAULTS, **defaults},
         environ,
     )
+
+
+def _read_config_file(path: str) -> ConfigLayer:
+    """Read the properties, in which `${config.dir}` is their directory, so that it can be moved or mounted."""
+    directory = os.path.dirname(os.path.abspath(path))
+    values = read_properties(path).items()
+    return {name: value._replace(text=value.text.replace("${config.dir}", directory)) for name, value in values}
 
 
 def validate_static_config(
@@ -116,6 +123,9 @@ def validate_static_config(
         elif not _PLAUSIBLE_KEY.fullmatch(name):
             warnings.append(f"Ignoring a line without a key; the previous one may lack a backslash ({value.origin})")
             del resolved[name]
+        elif _is_extension_key(name):  # unlike Kafka, because a typo could switch off a safeguard
+            hint = _suggest_key(name.lower(), cutoff=0.7) or "; remove it"
+            raise InvalidConfig(_collapse_whitespace(f"Unknown configuration key {name} ({value.origin}){hint}"))
         elif not name.startswith(_PLUGIN_PREFIXES):
             warnings.append(f"Unknown configuration key {name} is ignored ({value.origin}){_suggest_key(name)}")
         if name in _DYNAMIC_ONLY_KEYS:
@@ -176,7 +186,16 @@ def describe_unknown_keys(names: Iterable[str]) -> list[str]:
     ]
 
 
-def _suggest_key(name: str) -> str:
+def _is_extension_key(name: str) -> bool:
+    """Return whether an unknown key has Odradek's prefix, which may itself be misspelt."""
+    from difflib import get_close_matches  # imported lazily: needed only for unknown keys
+
+    return bool(get_close_matches(re.split("[._-]", name.lower())[0], ["odradek"], cutoff=0.7)) or name.startswith(
+        "odradek"
+    )
+
+
+def _suggest_key(name: str, cutoff: float = 0.85) -> str:
     """Return a hint about the key that was probably intended, or an empty string."""
     if (config_key := TOPIC_KEYS.get(name)) is not None:
         suffix = f"; the broker equivalent is {config_key.synonyms[0].name}" if config_key.synonyms else ""
@@ -185,7 +204,7 @@ def _suggest_key(name: str) -> str:
         return f": did you mean odradek.{name}?"
     from difflib import get_close_matches  # imported lazily: needed only for unknown keys
 
-    matches = get_close_matches(name, BROKER_KEYS, n=1, cutoff=0.85)
+    matches = get_close_matches(name, BROKER_KEYS, n=1, cutoff=cutoff)
     return f": did you mean {matches[0]}?" if matches else ""
 
 

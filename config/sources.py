@@ -47,6 +47,10 @@ _NON_CONFIG_VARIABLES = frozenset(
     }
 )
 _NON_CONFIG_PREFIXES = ("KAFKA_JMX_", "KAFKA_LOG4J_", "KAFKA_TOOLS_")
+_SERVICE_LINK = re.compile(
+    r"\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT_\d+_(TCP|UDP|SCTP)(_[A-Z]+)?=|PORT=(tcp|udp|sctp)://)"
+)
+"""The start of the NAME=value pairs that Kubernetes injects for a Service, whose name may begin with kafka."""
 _BITNAMI_PREFIX = "KAFKA_CFG_"
 _BITNAMI_CLIENT_AUTH = re.compile(r"KAFKA_TLS_(?:(\w+)_)?CLIENT_AUTH")
 
@@ -112,6 +116,7 @@ def parse_environment(environ: Mapping[str, str]) -> ConfigLayer:
             not variable.startswith("KAFKA_")
             or variable in _NON_CONFIG_VARIABLES
             or variable.startswith(_NON_CONFIG_PREFIXES)
+            or _SERVICE_LINK.match(f"{variable}={environ[variable]}")
         ):
             continue
         name, value = _to_config_key(variable), SourcedValue(environ[variable], f"environment {variable}")

@@ -18,6 +18,8 @@ MAX_RESPONSE_BYTES = 256 << 20
 RETRY_BACKOFF_S = 0.1
 RETRY_BACKOFF_MAX_S = 1.0
 DEFAULT_PORT = 9092
+URL_PROPERTY = "odradek.url"
+"""The client property that names the broker's HTTP server."""
 MAX_TIMEOUT_MS = (1 << 31) - 1
 MAX_TIMEOUT_DIGITS = 20
 """A timeout with more digits is rejected without being parsed, because int() raises on very long input."""

@@ -149,3 +149,8 @@ class _Parser:
 
 def _unescape(match: re.Match[str]) -> str:
     return chr(int(match[1], 8)) if match[1] else _CONTROL_CHARACTERS.get(match[2], match[2])
+
+
+def quote_option(value: str) -> str:
+    """Return the value of an option as a quoted string."""
+    return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'

@@ -20,6 +20,8 @@ class SaslLogin(NamedTuple):
     mechanism: str
     start: Callable[[], SaslExchange]
     get_http_authorization: Callable[[], str]
+    user: str = ""
+    """Empty for a token."""
 
 
 def password_login(mechanism: str, user: str, password: str) -> SaslLogin:
@@ -30,7 +32,7 @@ def password_login(mechanism: str, user: str, password: str) -> SaslLogin:
     """
     exchange = _plain if mechanism == "PLAIN" else partial(_scram, SCRAM_MECHANISMS[mechanism])
     authorization = "Basic " + b64encode(f"{user}:{password}".encode()).decode()
-    return SaslLogin(mechanism, lambda: exchange(user, password), lambda: authorization)
+    return SaslLogin(mechanism, lambda: exchange(user, password), lambda: authorization, user)
 
 
 def _plain(user: str, password: str) -> SaslExchange:

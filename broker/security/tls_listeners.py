@@ -230,8 +230,15 @@ def _load_listener(listener: ListenerConfig, config: Mapping[str, Any], current:
 def _add_client_context(loaded: TlsListener, host: str) -> TlsListener:
     """Create a client context, and check it with an in-memory handshake against the listener's own context."""
     context = create_client_context(loaded.config, loaded.context.settings)
+    problem = f"brokers cannot connect to the inter-broker listener at {host} with its own keystore and truststore"
+    check_handshake(context, loaded.context, host, problem)
+    return replace(loaded, client_context=context, client_host=host)
+
+
+def check_handshake(client_context: ssl.SSLContext, server_context: ServerContext, host: str, problem: str) -> None:
+    """Connect to `host` in memory. If that fails, raise InvalidSslConfig with `problem` and the reason."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client, server = context.wrap_bio(to_client, to_server, server_hostname=host), TlsSession(loaded.context)
+    client, server = client_context.wrap_bio(to_client, to_server, server_hostname=host), TlsSession(server_context)
     try:
         for _ in range(_HANDSHAKE_ROUNDS):
             with suppress(ssl.SSLWantReadError):
@@ -239,11 +246,7 @@ def _add_client_context(loaded: TlsListener, host: str) -> TlsListener:
             server.continue_handshake(to_server.read())
             to_client.write(server.read_output())
     except OSError as error:
-        raise InvalidSslConfig(
-            f"brokers cannot connect to the inter-broker listener at {host} with its own keystore and truststore: "
-            f"{describe_error(error)}"
-        ) from None
-    return replace(loaded, client_context=context, client_host=host)
+        raise InvalidSslConfig(f"{problem}: {describe_error(error)}") from None
 
 
 def _get_file_version(path: str | None) -> tuple[int, ...] | None:

@@ -46,7 +46,7 @@ from odradek.broker.server.environment import Environment
 from odradek.broker.server.handlers import build_routes
 from odradek.broker.server.mirrors import MirrorComponents
 from odradek.broker.server.mode import BrokerMode, SharedSteps
-from odradek.broker.server.publishers import DynamicConfigPublisher
+from odradek.broker.server.publishers import CredentialPublisher, DynamicConfigPublisher
 from odradek.broker.server.single_node import SingleNodeMode
 from odradek.broker.web.monitoring import MonitoringServer
 from odradek.broker.web.server import HttpGate
@@ -447,6 +447,7 @@ class Broker:
             controller.subscribe(lambda delta, image: authorizer.update(image.access.acls, delta.changed_acl_ids))
         controller.subscribe(self._config_publisher.on_metadata_update)
         controller.subscribe(self._network.quotas.on_metadata_update)
+        controller.subscribe(CredentialPublisher(self._network.socket_server, controller.image).on_metadata_update)
         controller.subscribe(self._maintenance.cleaner.on_metadata_update)
         controller.subscribe(self._maintenance.log_dir_moves.on_metadata_update)
         subscribe_mode()

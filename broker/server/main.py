@@ -8,6 +8,7 @@ import gc
 import logging
 import os
 import signal
+import socket
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -81,7 +82,10 @@ class StderrStartupListener:
         """Do nothing; progress is already logged."""
 
     def on_ready(self, broker: Broker) -> None:
-        """Print how to connect, if standard error is a terminal."""
+        """Notify systemd, and print how to connect if standard error is a terminal."""
+        if address := os.environ.get("NOTIFY_SOCKET"):  # see sd_notify(3)
+            with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:  # noqa: TID251 - process set-up
+                sock.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
         if os.isatty(2):
             print(format_banner(broker.listeners[0], broker.console_url), file=sys.stderr)
 

@@ -1,4 +1,4 @@
-"""Metadata publishers that apply dynamic broker configs and client quotas.
+"""Metadata publishers that apply dynamic broker configs, client quotas and the deletion of users.
 
 Config changes are pushed only to components that cache their config. Other components read the current config whenever
 they need it, and PartitionManager updates the log configs.
@@ -47,6 +47,26 @@ def accepts_replicas(dynamic_config: DynamicBrokerConfig, logs: LogManager, imag
     """Return whether an online log directory can take new replicas, i.e. is not in the image's `cordoned.log.dirs`."""
     cordoned = cordoned_log_dirs(dynamic_config.resolver(image))
     return any(log_dir.path not in cordoned for log_dir in logs.online_dirs())
+
+
+class CredentialPublisher:
+    """Closes the connections of a user who loses a SCRAM credential. Kafka keeps them until they log in again."""
+
+    def __init__(self, socket_server: SocketServer, image: MetadataImage) -> None:
+        self._socket_server = socket_server
+        self._credentials = image.access.credentials
+
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Close the connections. A client whose own credential still exists connects again."""
+        previous, self._credentials = self._credentials, image.access.credentials
+        if previous is self._credentials:
+            return
+        principals = {f"User:{user}" for user, _ in previous.keys() - self._credentials.keys()}
+        connections = [each for each in self._socket_server if each.context.principal in principals]
+        for connection in connections:
+            connection.close()
+        if connections:
+            logger.info("closed the connections of deleted users connections=%d", len(connections))
 
 
 class ClientQuotaPublisher:

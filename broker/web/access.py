@@ -97,10 +97,14 @@ class HttpAccessControl:
         if not self._is_loaded():
             raise HttpError("503 Service Unavailable", "the broker is starting; see /readyz")
         user = HttpUser(await self._log_in(authorization, peer), peer.host, self._security.authorizer)
-        if path == METRICS_PATH and (missing := user.find_missing_describe_permission()) is not None:
+        needs_acls = path == METRICS_PATH and user.principal not in self._config.metrics_users
+        if needs_acls and (missing := user.find_missing_describe_permission()) is not None:
             name = CLUSTER_RESOURCE_NAME if missing == CLUSTER_DESCRIBE else WILDCARD
             self._audit.record_decision(False, user.principal, peer.host, missing, name, -1)
-            reason = "metrics require DESCRIBE on the cluster and on all topics, groups and transactional ids"
+            reason = (
+                "metrics require DESCRIBE on the cluster and on all topics, groups and transactional ids, or a user in "
+                "odradek.http.metrics.users"
+            )
             raise HttpError("403 Forbidden", reason)
         return user
 

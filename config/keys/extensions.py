@@ -344,6 +344,13 @@ KEYS: tuple[ConfigKey, ...] = (
         "anyone read the metrics, which name topics, groups and clients.",
     ),
     broker_key(
+        "odradek.http.metrics.users",
+        STRING,
+        "",
+        None,
+        "Principals that may read /metrics without any ACL, separated by semicolons, such as User:prometheus.",
+    ),
+    broker_key(
         "odradek.http.allow.plaintext.login",
         BOOLEAN,
         False,

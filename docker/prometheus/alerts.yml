@@ -90,6 +90,13 @@ groups:
 
   - name: odradek-security
     rules:
+      - alert: OdradekCertificateExpiring
+        expr: (odradek_security_certificate_expiry_timestamp_seconds{job="odradek"} - time()) < 14 * 86400 >= 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.listener }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "Clients will reject the certificate after it expires."
+          runbook: docs/how-to/alerts.md#odradekcertificateexpiring
       - alert: OdradekCertificateExpiryImminent
         expr: odradek_security_certificate_expiry_timestamp_seconds{job="odradek"} - time() < 86400
         labels: {severity: critical}

@@ -357,13 +357,6 @@ groups:
 
   - name: odradek-optional-security
     rules:
-      - alert: OdradekCertificateExpiring
-        expr: (odradek_security_certificate_expiry_timestamp_seconds{job="odradek"} - time()) < 14 * 86400 >= 86400
-        labels: {severity: warning}
-        annotations:
-          summary: "The certificate of {{ $labels.listener }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Clients will reject the certificate after it expires."
-          runbook: docs/how-to/alerts.md#optional-alerts
       - alert: OdradekLoginsFailing
         expr: sum by (job, instance, listener) (rate(odradek_security_logins_total{job="odradek", result="failure"}[5m])) > 0.1
         for: 10m

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.testing.certificates import CertificateAuthority
 from tests.support.checkers.guides import Terminal, code_blocks
 from tests.support.clients.raw_client import eventually
 from tests.support.runner.prerequisites import skip_or_fail
@@ -15,10 +16,13 @@ from tests.support.services.postgres import Postgres
 pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brokers")]
 
 BACKUP = "how-to/backup"
-CHECKLIST = "how-to/production-checklist"
 SERVE = "odradek serve server.properties"
 SERVE_TWO_DISKS = "odradek serve --override log.dirs=/disk1,/disk2"
-CREATE_SECRETS = code_blocks("how-to/secure")[0]
+CREATE_USER = (
+    "odradek users create shop --produce orders --consume orders --group billing --command-config admin.properties"
+)
+ROUND_TRIP = """echo order-1 | odradek produce orders --command-config shop.properties
+odradek consume orders --group billing --from-beginning --max-messages 1 --command-config shop.properties"""
 PRODUCE_ORDERS = "seq 50 | odradek produce --topic orders --batch-size 1"
 LIST_TOPICS = "odradek topics --list --command-config admin.properties"
 
@@ -28,36 +32,28 @@ def terminal(tmp_path: Path) -> Terminal:
     return Terminal(tmp_path)
 
 
-def prepare_secure_broker(terminal: Terminal) -> str:
-    """Follow "Secure a broker" up to the command that starts the broker, and return that command."""
-    format_storage, serve = code_blocks("how-to/secure", heading="2.")[0].rstrip().rsplit("\n", 1)
-    terminal.save("server.properties", *code_blocks("how-to/secure", "properties"))
-    terminal.run(CREATE_SECRETS, format_storage)
-    return serve
-
-
-def test_secure(terminal: Terminal, kcat: str):
-    *_, grant, cli, librdkafka, set_password, start_open = code_blocks("how-to/secure")
-    terminal.save("example.py", *code_blocks("how-to/secure", "python"))
-    with terminal.serving(serve := prepare_secure_broker(terminal)):
-        terminal.run(grant)
-        assert terminal.run(cli) == "order-1\n"
-        terminal.run(librdkafka.replace("kcat", Path(kcat).name), "python example.py")
-        assert "No permission to write to topic orders" in terminal.run(cli.replace("alice", "bob"), status=1)
-
-    terminal.run(CREATE_SECRETS)  # replaces the passwords, which locks out the administrator
-    with terminal.serving(start_open):
-        terminal.run(set_password)
-    with terminal.serving(serve):
-        assert "orders:0:3\n" in terminal.run("odradek get-offsets --command-config admin.properties")
+def test_secure_a_broker_that_has_data_and_regain_access(terminal: Terminal, tmp_path: Path):
+    create_users, start_open, set_password = code_blocks("how-to/secure")
+    with terminal.serving("odradek serve --override log.dirs=old"):
+        terminal.run(PRODUCE_ORDERS)
+    terminal.install()
+    terminal.run("rm -r data", "mv old data")
+    for repair in (create_users, set_password):
+        with terminal.serving(start_open):
+            terminal.run(repair)
+        with terminal.serving(SERVE):
+            assert "orders:0:50\n" in terminal.run("odradek get-offsets --command-config admin.properties")
+            login = '--user "prometheus:$(cat prometheus/odradek.password)" --cacert ca.pem'
+            assert "odradek_" in terminal.run(f"curl --fail --noproxy '*' {login} https://127.0.0.1:9404/metrics")
+        (tmp_path / "admin.properties").unlink()
 
 
 def test_acls(terminal: Terminal):
-    with terminal.serving(prepare_secure_broker(terminal)):
+    terminal.install()
+    with terminal.serving(SERVE):
         terminal.follow("how-to/acls")
-        terminal.follow("how-to/monitor", "Secure the HTTP server")
         acls = terminal.run("odradek acls --command-config admin.properties --list")
-    assert "10.1.0.0/16" in acls and "User:prometheus" in acls and "User:bob" not in acls
+    assert "10.1.0.0/16" in acls and "User:bob" not in acls
 
 
 def test_sasl(terminal: Terminal):
@@ -76,12 +72,12 @@ def test_sasl(terminal: Terminal):
         terminal.run(LIST_TOPICS)
 
 
-def test_tls(terminal: Terminal):
+def test_tls(terminal: Terminal, tmp_path: Path):
     listener, client, client_auth = code_blocks("how-to/tls", "properties")
-    terminal.run(
-        CREATE_SECRETS.replace("/CN=broker", "/OU=services/CN=Billing"),  # serves as the client's certificate too
-        "cp broker.crt ca.pem; cp broker.crt client-ca.pem; cp broker.pem broker-2.pem",
-    )
+    authority = CertificateAuthority()
+    authority.issue_server("CN=Billing,OU=services").write_keystore(tmp_path / "broker.pem")  # also for the client
+    authority.write_certificate(tmp_path / "ca.pem")
+    terminal.run("cp ca.pem client-ca.pem; cp broker.pem broker-2.pem")
     terminal.save("server.properties", listener, client_auth)
     terminal.save("admin.properties", client, "ssl.keystore.type=PEM\nssl.keystore.location=broker.pem\n")
     with terminal.serving(SERVE) as log:
@@ -105,17 +101,17 @@ def test_quickstart_and_upgrade(terminal: Terminal, tmp_path: Path):
 
 
 BACKUP_ENVIRONMENT = """export ODRADEK_URL=https://127.0.0.1:9404 ODRADEK_COMMAND_CONFIG=admin.properties
-export RESTIC_REPOSITORY=repository RESTIC_PASSWORD_FILE=admin.password RESTIC_CACHE_DIR=cache"""
+export RESTIC_REPOSITORY=repository RESTIC_PASSWORD=secret RESTIC_CACHE_DIR=cache"""
 
 
 def test_backup_of_a_secured_broker(terminal: Terminal, tmp_path: Path):
     """Covers COPY-02."""
-    *_, grant, cli, _, _, _ = code_blocks("how-to/secure")
     [create] = code_blocks(BACKUP, heading="Take a backup")
     restore, serve = code_blocks(BACKUP, heading="Restore a backup")
     start_drill, check_drill = code_blocks(BACKUP, heading="Test a backup")
-    with terminal.serving(prepare_secure_broker(terminal)):
-        assert terminal.run(grant, cli).endswith("order-1\n")
+    terminal.install()
+    with terminal.serving(SERVE):
+        assert terminal.run(CREATE_USER, ROUND_TRIP).endswith("order-1\n")
         assert "groups: billing\n" in terminal.run(BACKUP_ENVIRONMENT, create)
         restore_copy, serve_copy = start_drill.split("\n", 1)
         terminal.run(restore_copy)
@@ -124,7 +120,7 @@ def test_backup_of_a_secured_broker(terminal: Terminal, tmp_path: Path):
     shutil.rmtree(tmp_path / "data")
     terminal.run(restore)
     with terminal.serving(serve):
-        assert terminal.run(cli.replace("order-1", "order-2")) == "order-2\n"
+        assert terminal.run(ROUND_TRIP.replace("order-1", "order-2")) == "order-2\n"
 
 
 def test_backup_with_restic(terminal: Terminal, tmp_path: Path):
@@ -136,17 +132,18 @@ def test_backup_with_restic(terminal: Terminal, tmp_path: Path):
     def measure_repository() -> int:
         return sum(path.stat().st_size for path in (tmp_path / "repository/data").glob("*/*"))
 
-    with terminal.serving(serve := prepare_secure_broker(terminal)):
+    terminal.install()
+    with terminal.serving(SERVE):
         terminal.run(BACKUP_ENVIRONMENT, produce(45, "idle"), produce(45, "orders"), back_up)
     first_bytes = measure_repository()
-    with terminal.serving(serve):  # a restart must not change the bytes of the older records
+    with terminal.serving(SERVE):  # a restart must not change the bytes of the older records
         terminal.run(BACKUP_ENVIRONMENT, produce(5, "orders"), back_up.removeprefix("restic init\n"))
         offsets = terminal.run(BACKUP_ENVIRONMENT, "odradek get-offsets --time latest")
     # Three places have changed, and restic's chunks have a random size of about 1.5 MB, and at most 8 MB.
     assert first_bytes > 90e6 and measure_repository() - first_bytes < 5e6 + 25e6
     shutil.rmtree(tmp_path / "data")
     terminal.run(BACKUP_ENVIRONMENT, restore)
-    with terminal.serving(serve):
+    with terminal.serving(SERVE):
         assert terminal.run(BACKUP_ENVIRONMENT, "odradek get-offsets --time latest") == offsets
 
 
@@ -165,23 +162,19 @@ def test_guides_that_change_configs(terminal: Terminal):
         for page in ("durability", "quotas", "retention-and-compaction", "schedule-records"):
             terminal.follow(f"how-to/{page}")
         terminal.follow("how-to/monitor", "Collect client metrics")
-        assert "\nnum.partitions=3 " in terminal.run(*commands)
+        assert "num.partitions=3 " in terminal.run(*commands)
         assert terminal.run("odradek get-offsets --topic orders --time earliest") == "orders:0:42\n"
 
 
-def test_production_checklist_for_single_node(terminal: Terminal):
-    terminal.save("server.properties", *code_blocks(CHECKLIST, "properties", "Single node"))
-    with terminal.serving(SERVE):
-        assert terminal.follow(CHECKLIST, "Check the running broker").splitlines()[-1] == "ok"
-
-
-def test_production_checklist_for_cluster(terminal: Terminal, postgres: Postgres):
+def test_check_of_a_cluster(terminal: Terminal, postgres: Postgres):
     database = postgres.url(postgres.create_database())
     cluster = f"odradek.cluster.postgres.url={database}\nodradek.object.store.url=file:///var/lib/store\n"
-    terminal.save("server.properties", cluster, *code_blocks(CHECKLIST, "properties", "Cluster"))
+    terminal.save("server.properties", cluster)
     with terminal.serving(SERVE):
         terminal.run(PRODUCE_ORDERS)
-        assert terminal.follow(CHECKLIST, "Cluster", "Check the running broker").splitlines()[-1] == "ok"
+        terminal.follow("how-to/cluster", "Check a cluster")
+        report = terminal.run("odradek status --url http://127.0.0.1:9404", status=1)
+        assert "as durable as PostgreSQL" in report and "cluster snapshot" in report
 
 
 def test_limits(terminal: Terminal):

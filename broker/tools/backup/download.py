@@ -10,7 +10,6 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, cast
-from urllib.parse import urlsplit
 
 from odradek import _platform
 from odradek.broker.background.backup.archive import CHUNK_BYTES, ArchiveReader
@@ -18,7 +17,6 @@ from odradek.broker.background.backup.errors import BackupError
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.security.http_client import HttpClient, HttpClientError
 from odradek.broker.tools.inventory import Progress
-from odradek.config.listeners import is_loopback
 from odradek.storage.env.posix import PosixFileSystem
 
 TIMEOUT_S = 120.0
@@ -34,22 +32,10 @@ class BackupClient:
     Args:
         url: The address of the HTTP server, with any path prefix.
         config: Provides the TLS settings and the login.
-
-    Raises:
-        BackupError: The URL is invalid, or would expose the credentials.
     """
 
     def __init__(self, url: str, config: ClientConfig) -> None:
-        try:
-            parts = urlsplit(url)
-            is_valid = parts.scheme in ("http", "https") and parts.port != 0 and "@" not in url
-        except ValueError:
-            is_valid = False
-        if not is_valid or not parts.hostname:
-            raise BackupError("the URL must have the form http[s]://HOST:PORT")
-        if config.sasl is not None and parts.scheme == "http" and not is_loopback(parts.hostname):
-            raise BackupError("a login to another host needs an https URL, because HTTP would expose the password")
-        self._url = url.rstrip("/")
+        self._url = url
         self._config = config
         self._client = HttpClient(
             timeout_s=TIMEOUT_S, max_response_bytes=MAX_ERROR_BYTES, ssl_context=config.ssl_context, uses_proxy=False

@@ -8,7 +8,7 @@ Exit status:
     0: Success.
     1: The command failed, or `verify` found corruption, or a tool that replaces a Kafka script had a usage error.
     2: Unknown command; usage error in `serve`, `config` or `verify`; `verify` could not run; a tool needs an extra;
-        or the platform is Windows.
+        or the platform is Windows. `status` returns 1 for warnings and 2 for errors.
     130: Interrupted by Ctrl-C.
     141: Broken pipe on standard output.
 """

@@ -101,14 +101,14 @@ def run(arguments: Sequence[str]) -> int:
     if action == "list":
         principals = _parse_principals(options.principal)
         with open_client(options) as client:
-            acls = _describe(client, _select_resources(options) or [ANY_RESOURCE])
+            acls = describe_acls(client, _select_resources(options) or [ANY_RESOURCE])
         _print_listing(acls, principals, as_json=options.json)
         return 0
     requested = _requested_acls(parser, options)
     with open_client(options) as client:
         changed = (_add if action == "add" else _remove)(client, requested, options)
     if options.json:
-        _print_as_json("added" if action == "add" else "removed", changed)
+        print_json({"added" if action == "add" else "removed": to_json_rows(changed)})
     return 0
 
 
@@ -236,7 +236,8 @@ def _parse_principals(texts: list[str]) -> list[str]:
 # --- actions
 
 
-def _describe(client: ClusterClient, filters: Iterable[ResourcePattern]) -> AclsByResource:
+def describe_acls(client: ClusterClient, filters: Iterable[ResourcePattern]) -> AclsByResource:
+    """Return the ACLs that match any of the filters, or raise ClientError."""
     acls: AclsByResource = {}
     for resource_filter in filters:
         response = client.request_with_retries(
@@ -253,7 +254,7 @@ def _add(client: ClusterClient, requested: AclsByResource, options: Namespace) -
     """Create the ACLs that do not exist yet, and return them."""
     added: AclsByResource = {}
     for resource, entries in requested.items():
-        existing = entries & _describe(client, [resource]).get(resource, set())
+        existing = entries & describe_acls(client, [resource]).get(resource, set())
         added[resource] = entries - existing
         if not options.json:
             for entry in sorted(existing):
@@ -262,43 +263,54 @@ def _add(client: ClusterClient, requested: AclsByResource, options: Namespace) -
             continue
         if not options.json:
             print(f"Adding ACLs for resource `{resource}`: \n {_format_entries(added[resource])}\n")
-        creations = [
-            AclCreation(
-                resource_type=resource.resource_type,
-                resource_name=resource.name or "",
-                resource_pattern_type=resource.pattern_type,
-                **entry._asdict(),
-            )
-            for entry in sorted(added[resource])
-        ]
-        _raise_for_results(client.request_results(CreateAclsRequest(creations=creations), "results"))
+        create_acls(client, {resource: added[resource]})
     return added
+
+
+def create_acls(client: ClusterClient, acls: AclsByResource) -> None:
+    """Create ACLs, which may already exist, or raise ClientError."""
+    creations = [
+        AclCreation(
+            resource_type=resource.resource_type,
+            resource_name=resource.name or "",
+            resource_pattern_type=resource.pattern_type,
+            **entry._asdict(),
+        )
+        for resource, entries in acls.items()
+        for entry in sorted(entries)
+    ]
+    if creations:
+        _raise_for_results(client.request_results(CreateAclsRequest(creations=creations), "results"))
 
 
 def _remove(client: ClusterClient, requested: AclsByResource, options: Namespace) -> AclsByResource:
     """Delete the matching ACLs of each resource that the user confirms, and return them."""
     removed: AclsByResource = {}
     for resource, entries in requested.items():
-        if not options.force and not _confirm_removal(resource, entries, as_json=options.json):
-            continue
-        filters = [
-            DeleteAclsFilter(
-                resource_type_filter=resource.resource_type,
-                resource_name_filter=resource.name,
-                pattern_type_filter=resource.pattern_type,
-                principal_filter=entry.principal,
-                host_filter=entry.host,
-                operation=entry.operation,
-                permission_type=entry.permission_type,
-            )
-            for entry in sorted(entries) or [ANY_ENTRY]
-        ]
-        results = client.request_results(DeleteAclsRequest(filters=filters), "filter_results")
-        matches = [acl for result in results for acl in result.matching_acls]
-        _raise_for_results([*results, *matches])
-        for acl in matches:
-            _collect(removed, acl, acl)
+        if options.force or _confirm_removal(resource, entries, as_json=options.json):
+            for acl in delete_acls(client, resource, entries):
+                _collect(removed, acl, acl)
     return removed
+
+
+def delete_acls(client: ClusterClient, resource: ResourcePattern, entries: set[AccessControlEntry]) -> list[Any]:
+    """Delete these entries of a resource, or all if there are none. Return the matches, or raise ClientError."""
+    filters = [
+        DeleteAclsFilter(
+            resource_type_filter=resource.resource_type,
+            resource_name_filter=resource.name,
+            pattern_type_filter=resource.pattern_type,
+            principal_filter=entry.principal,
+            host_filter=entry.host,
+            operation=entry.operation,
+            permission_type=entry.permission_type,
+        )
+        for entry in sorted(entries) or [ANY_ENTRY]
+    ]
+    results = client.request_results(DeleteAclsRequest(filters=filters), "filter_results")
+    matches = [acl for result in results for acl in result.matching_acls]
+    _raise_for_results([*results, *matches])
+    return matches
 
 
 def _confirm_removal(resource: ResourcePattern, entries: set[AccessControlEntry], *, as_json: bool) -> bool:
@@ -340,7 +352,7 @@ def _collect(acls: AclsByResource, resource: Any, entry: Any) -> None:
 
 def _print_listing(acls: AclsByResource, principals: list[str], *, as_json: bool) -> None:
     if as_json:
-        _print_as_json("acls", _filter_by_principal(acls, principals) if principals else acls)
+        print_json({"acls": to_json_rows(_filter_by_principal(acls, principals) if principals else acls)})
     elif not principals:
         _print_resources(acls)
     else:
@@ -363,8 +375,9 @@ def _format_entries(entries: set[AccessControlEntry]) -> str:
     return "\n".join(f"\t{entry}" for entry in sorted(entries))
 
 
-def _print_as_json(key: str, acls: AclsByResource) -> None:
-    rows = [
+def to_json_rows(acls: AclsByResource) -> list[dict[str, str | None]]:
+    """Return a JSON object for each ACL, in sorted order."""
+    return [
         {
             "resourceType": resource.resource_type.name,
             "name": resource.name,
@@ -377,4 +390,3 @@ def _print_as_json(key: str, acls: AclsByResource) -> None:
         for resource in sorted(acls)
         for entry in sorted(acls[resource])
     ]
-    print_json({key: rows})

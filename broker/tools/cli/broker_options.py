@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from argparse import Namespace
-from collections.abc import Sequence
 
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import EXIT_SERVER_USAGE, CommandParser
@@ -14,8 +13,8 @@ from odradek.config.loader import load_config
 from odradek.config.resolver import ConfigResolver
 
 
-def load_broker_config(command_name: str, description: str, arguments: Sequence[str]) -> ConfigResolver:
-    """Parse the arguments, load the config from file, environment and overrides, and print warnings."""
+def build_server_parser(command_name: str, description: str) -> CommandParser:
+    """Return a parser with the options of `serve`, for `resolve_broker_config`."""
     parser = CommandParser(command_name, description, usage_error_status=EXIT_SERVER_USAGE)
     add_broker_options(parser)
     parser.add_argument(
@@ -25,7 +24,7 @@ def load_broker_config(command_name: str, description: str, arguments: Sequence[
         const="odradek.schema.registry.listener=127.0.0.1:8081",
         help="enable the schema registry on 127.0.0.1:8081; odradek.schema.registry.listener sets another address",
     )
-    return resolve_broker_config(parser.parse_args(arguments))
+    return parser
 
 
 def add_broker_options(parser: CommandParser) -> None:

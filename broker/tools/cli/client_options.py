@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from odradek.broker.client.client import ClusterClient, ControllerClient
-from odradek.broker.client.config import ClientConfig, parse_client_config
+from odradek.broker.client.config import URL_PROPERTY, ClientConfig, parse_client_config
 from odradek.broker.client.errors import BrokerConnectionError, ClientError
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, parse_key_values
@@ -26,7 +26,7 @@ from odradek.config.providers import resolve_variables
 from odradek.config.sources import SourcedValue, find_jaas_file, read_properties
 
 DEFAULT_BOOTSTRAP_SERVER = "127.0.0.1:9092"
-DEFAULT_HTTP_ADDRESS = "127.0.0.1:9404"
+DEFAULT_HTTP_PORT = 9404
 # These variables do not start with KAFKA_, because `serve` would read them as broker configs.
 BOOTSTRAP_VARIABLE = "ODRADEK_BOOTSTRAP_SERVER"
 CONFIG_VARIABLE = "ODRADEK_COMMAND_CONFIG"
@@ -120,25 +120,50 @@ def open_client(
 
 
 def add_http_options(parser: CommandParser) -> None:
-    """Add the options of a command that uses the broker's HTTP server, which `load_http_config` reads."""
-    parser.add_argument(
-        "--url",
-        help=f"the broker's HTTP server (default: ${URL_VARIABLE}, or {DEFAULT_HTTP_ADDRESS} with https if the client "
-        "properties enable TLS)",
-    )
+    """Add the options of a command that uses only the broker's HTTP server, which `load_http_config` reads."""
+    add_url_option(parser)
     _add_config_option(parser)
     add_property_option(parser)
+
+
+def add_url_option(parser: CommandParser) -> None:
+    """Add --url, which `resolve_url` reads."""
+    parser.add_argument(
+        "--url",
+        help=f"the broker's HTTP server (default: ${URL_VARIABLE}, the client property {URL_PROPERTY}, or port "
+        f"{DEFAULT_HTTP_PORT}, with https if the client properties enable TLS)",
+    )
 
 
 @contextmanager
 def load_http_config(options: Namespace) -> Iterator[tuple[str, ClientConfig]]:
     """Yield the URL of the HTTP server and the settings for it. Raises like `open_client`."""
     try:
-        config = _build_client_config(load_command_properties(options), None)
-        default = f"{'http' if config.ssl_context is None else 'https'}://{DEFAULT_HTTP_ADDRESS}"
-        yield options.url or os.environ.get(URL_VARIABLE) or default, config
+        properties = load_command_properties(options)
+        config = _build_client_config(properties, None)
+        yield resolve_url(options, properties, config, "127.0.0.1"), config
     except ClientError as error:
         raise CommandError(error.message) from error
+
+
+def resolve_url(options: Namespace, properties: Mapping[str, str], config: ClientConfig, default_host: str) -> str:
+    """Return the HTTP server's URL without a final slash. Raise ClientError if it is invalid or exposes the login."""
+    from urllib.parse import urlsplit
+
+    from odradek.config.listeners import format_local_address, is_loopback
+
+    default = f"http{'s' if config.ssl_context else ''}://{format_local_address(default_host, DEFAULT_HTTP_PORT)}"
+    url: str = options.url or os.environ.get(URL_VARIABLE) or properties.get(URL_PROPERTY) or default
+    try:
+        parts = urlsplit(url)
+        is_valid = parts.scheme in ("http", "https") and parts.port != 0 and "@" not in url
+    except ValueError:
+        is_valid = False
+    if not is_valid or not parts.hostname:
+        raise ClientError("the URL must have the form http[s]://HOST:PORT")
+    if config.sasl is not None and parts.scheme == "http" and not is_loopback(parts.hostname):
+        raise ClientError("a login to another host needs an https URL, because HTTP would expose the password")
+    return url.rstrip("/")
 
 
 def _build_client_config(properties: Mapping[str, str], defaults: ClientConfig | None) -> ClientConfig:
@@ -159,12 +184,10 @@ def _translate_librdkafka_keys(properties: Mapping[str, str]) -> dict[str, str]:
     if "sasl.mechanisms" in result:
         result.setdefault("sasl.mechanism", result.pop("sasl.mechanisms"))
     if "sasl.username" in result and "sasl.password" in result:
-        from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE  # it also supplies SCRAM credentials
+        from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE, quote_option  # it also supplies SCRAM credentials
 
-        user, password = (
-            result.pop(key).replace("\\", "\\\\").replace('"', '\\"') for key in ("sasl.username", "sasl.password")
-        )
-        result.setdefault("sasl.jaas.config", f'{PLAIN_LOGIN_MODULE} required username="{user}" password="{password}";')
+        user, password = (quote_option(result.pop(key)) for key in ("sasl.username", "sasl.password"))
+        result.setdefault("sasl.jaas.config", f"{PLAIN_LOGIN_MODULE} required username={user} password={password};")
     return result
 
 
@@ -193,8 +216,12 @@ def _wait_for_broker(client: ClusterClient) -> None:
 
 def load_command_properties(options: Namespace) -> dict[str, str]:
     """Return the client properties from the file, the environment and -X, in increasing order of precedence."""
-    path = options.command_config or os.environ.get(CONFIG_VARIABLE) or None
-    return load_client_properties(path, _collect_overrides(options))
+    return load_client_properties(get_config_path(options), _collect_overrides(options))
+
+
+def get_config_path(options: Namespace) -> str | None:
+    """Return the path of the client properties file, if there is one."""
+    return options.command_config or os.environ.get(CONFIG_VARIABLE) or None
 
 
 def _collect_overrides(options: Namespace) -> dict[str, str]:

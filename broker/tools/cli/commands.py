@@ -31,9 +31,10 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
     (
         "Server commands",
         (
+            Command("init", "create a secured installation with a systemd service and a daily backup"),
             Command("serve", "run the broker in the foreground", "kafka-server-start.sh"),
             Command("dev", "run a throwaway broker for development and tests, with fault injection"),
-            Command("config", "print the effective configuration and the source of each value"),
+            Command("config", "check the configuration, and print what differs from the defaults"),
             Command("backup", "back up a running single node, and verify or restore the backup"),
             Command("storage", "generate cluster IDs and format log directories", "kafka-storage.sh"),
         ),
@@ -41,6 +42,8 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
     (
         "Client commands (require a running broker)",
         (
+            Command("status", "check that the broker is healthy, durable, secured and backed up"),
+            Command("users", "create, list and delete users, with their ACLs and client files"),
             Command("topics", "list, create, describe, alter and delete topics", "kafka-topics.sh"),
             Command("configs", "describe and alter configs and quotas", "kafka-configs.sh"),
             Command("acls", "add, remove and list ACLs", "kafka-acls.sh"),

@@ -1,4 +1,4 @@
-"""`odradek config`: print the effective broker configuration and the source of each value, and validate it."""
+"""`odradek config`: validate the broker configuration, and print the changed values with their sources."""
 
 from __future__ import annotations
 
@@ -9,20 +9,25 @@ from collections.abc import Sequence
 from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.broker.security.sasl_config import SaslListeners
-from odradek.broker.tools.cli.broker_options import load_broker_config
+from odradek.broker.tools.cli.broker_options import build_server_parser, resolve_broker_config
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.config.builders import build_network_config, list_tls_listeners
 from odradek.config.docs import render_effective
 from odradek.config.errors import InvalidConfig
 from odradek.config.extras import require_configured_extras
+from odradek.config.loader import validate_static_config
 from odradek.config.resolver import ConfigResolver
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Print every key with its value and its source. Then check the extras and the security settings."""
-    description = "Print the effective broker configuration and the source of each value."
-    resolver = load_broker_config("config", description, arguments)
-    sys.stdout.write(render_effective(resolver))
+    """Print the values and their sources. Then check the extras and the security settings."""
+    description = "Check the broker configuration. Print each value that differs from its default, and its source."
+    parser = build_server_parser("config", description)
+    parser.add_argument("--all", action="store_true", help="also print the default values")
+    options = parser.parse_args(arguments)
+    resolver = resolve_broker_config(options)
+    defaults = None if options.all else validate_static_config({}).resolver
+    sys.stdout.write(render_effective(resolver, defaults) or "# Every key has its default value; --all prints them.\n")
     sys.stdout.flush()  # so that an error is the last line
     try:
         require_configured_extras(resolver)

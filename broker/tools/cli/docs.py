@@ -74,6 +74,7 @@ Given several comma-separated URLs, `--schema-registry` uses the first registry 
 Options override variables such as `ODRADEK_CLIENT_SECURITY_PROTOCOL`, which override the properties file."""
 
 EXAMPLES = {
+    "init": "/srv/odradek --host broker.example.org",
     "serve": "server.properties --override log.dirs=/var/lib/odradek",
     "dev": "--demo",
     "config": "server.properties",
@@ -82,6 +83,12 @@ EXAMPLES = {
     "backup verify": "backup.tar",
     "backup restore": "backup.tar --to data",
     "storage": "random-uuid",
+    "status": "--command-config admin.properties",
+    "users": "list",
+    "users create": "shop --produce orders --consume payments --group shop",
+    "users list": "--json",
+    "users delete": "shop",
+    "users set-password": "shop",
     "topics": "create orders --partitions 3",
     "configs": "alter --topic orders --add-config max.message.bytes=5000000",
     "acls": "add --allow-principal User:bob --consumer --topic orders --group billing",

@@ -46,7 +46,7 @@ def run(arguments: Sequence[str]) -> int:
     with open_client(options) as client:
         broker_ids = _select_brokers(client, options.broker_list)
         if options.forecast:
-            _print_forecasts(client, broker_ids, as_json=options.json)
+            _print_forecasts(fetch_forecasts(client, broker_ids), as_json=options.json)
             return 0
         # --json suppresses the status lines.
         if not options.json:
@@ -60,7 +60,8 @@ def run(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _print_forecasts(client: ClusterClient, broker_ids: Sequence[int], *, as_json: bool) -> None:
+def fetch_forecasts(client: ClusterClient, broker_ids: Sequence[int]) -> list[dict[str, Any]]:
+    """Return a row for each log directory, with at least `broker`, `logDir` and a `summary` in sentences."""
     rows: list[dict[str, Any]] = []
     for broker_id in broker_ids:
         request = DescribeLogDirsRequest(topics=[], include_forecast=True)
@@ -70,6 +71,10 @@ def _print_forecasts(client: ClusterClient, broker_ids: Sequence[int], *, as_jso
             reason = "The directory is unavailable." if result.error_code else "The broker provides no forecast."
             forecast = json.loads(result.forecast) if result.forecast else {"summary": reason}
             rows.append({"broker": broker_id, "logDir": result.log_dir, **forecast})
+    return rows
+
+
+def _print_forecasts(rows: list[dict[str, Any]], *, as_json: bool) -> None:
     if as_json:
         print_json({"logDirs": rows})
     else:

@@ -11,12 +11,13 @@ import signal
 from collections.abc import Sequence
 
 from odradek.broker.runtime.gc_tuning import load_modules
-from odradek.broker.tools.cli.broker_options import load_broker_config
+from odradek.broker.tools.cli.broker_options import build_server_parser, resolve_broker_config
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run the broker until shutdown and return its exit status."""
-    resolver = load_broker_config("serve", "Run the broker in the foreground.", arguments)
+    parser = build_server_parser("serve", "Run the broker in the foreground.")
+    resolver = resolve_broker_config(parser.parse_args(arguments))
     # As PID 1 in a container, the process would ignore SIGTERM unless it has a handler. This handler covers the time
     # until the broker installs its own.
     signal.signal(signal.SIGTERM, lambda signum, _: os._exit(128 + signum))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.metadata.loader import find_metadata_dir, metadata_log_path, open_dedicated_dir
@@ -19,6 +19,7 @@ from odradek.broker.tools.cli.options import CommandParser, has_option
 from odradek.broker.tools.cli.output import print_lines
 from odradek.config.builders import build_broker_config
 from odradek.config.errors import InvalidConfig
+from odradek.config.loader import load_config
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig
 from odradek.protocol.uuids import format_uuid, random_uuid
@@ -117,18 +118,42 @@ def _format_log_dirs(resolver: ConfigResolver, config: BrokerConfig, options: Na
                 f"Log directory {path} is already formatted. "
                 "Use --ignore-formatted to ignore this directory and format the others."
             )
-    manager = LogManager(fs, SystemClock(), SystemRng(), config.log_dirs)
-    cluster_id = manager.open_dirs(config.node_id, options.cluster_id)
-    if bootstrap_options:
-        _format_metadata_dir(fs, manager, config, cluster_id, records)
-    for log_dir in manager.online_dirs():
-        log_dir.persist_meta_properties()
-    manager.close(clean=False)  # no logs were loaded, so there is nothing to mark as clean
+    cluster_id = _format(fs, config, options.cluster_id, records if bootstrap_options else ())
     newly_formatted = [path for path in config.log_dirs if meta_properties_by_dir.get(path) is None]
     print_lines(f"Formatting log directory {path} with cluster.id {cluster_id}." for path in newly_formatted)
     if not newly_formatted:
         print_lines(["All of the log directories are already formatted."])
     return 0
+
+
+def format_with_users(properties_path: str, mechanism: str, passwords: Mapping[str, str]) -> None:
+    """Format the new log directories of a config file, whatever the environment says, and create SCRAM users.
+
+    Args:
+        passwords: Alphanumeric passwords by user name.
+
+    Raises:
+        CommandError: The directories cannot be formatted.
+    """
+    add_scram = " ".join(f"{mechanism}=[name={user},password={password}]" for user, password in passwords.items())
+    try:
+        resolver = load_config(properties_path, {}, ()).resolver
+        records = build_bootstrap_records(resolver, add_scram=add_scram)
+        _format(PosixFileSystem(), build_broker_config(resolver), _random_cluster_id(), records)
+    except (StorageError, InvalidConfig) as error:
+        raise CommandError(str(error)) from error
+
+
+def _format(fs: PosixFileSystem, config: BrokerConfig, new_cluster_id: str, records: Sequence[object]) -> str:
+    """Return the cluster id. Without `records`, the first startup creates the metadata log."""
+    manager = LogManager(fs, SystemClock(), SystemRng(), config.log_dirs)
+    cluster_id = manager.open_dirs(config.node_id, new_cluster_id)
+    if records:
+        _format_metadata_dir(fs, manager, config, cluster_id, records)
+    for log_dir in manager.online_dirs():
+        log_dir.persist_meta_properties()
+    manager.close(clean=False)  # no logs were loaded, so there is nothing to mark as clean
+    return cluster_id
 
 
 def _format_metadata_dir(

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.container.test_manifests import DOCKER, read
 from tests.support.brokers.container_image import DOCUMENTED_NAME
-from tests.support.brokers.process import ROOT
+from tests.support.brokers.process import READY_LINE, ROOT
 from tests.support.checkers.guides import code_blocks
+from tests.support.clients.raw_client import eventually
 from tests.support.runner.prerequisites import find_program, require_program
 from tests.support.runner.sweeps import sized
 from tests.support.services.podman import run_podman
@@ -17,6 +19,7 @@ from tests.support.services.podman import run_podman
 pytestmark = pytest.mark.timeout(1200)
 
 GUIDE = "how-to/containers"
+SECURED = "Docker Compose with TLS"
 EXAMPLE = ROOT / "examples" / "containers" / "test_kafka_container.py"
 NODE_PACKAGES = ("testcontainers@12.2.0", "@testcontainers/kafka@12.2.0")
 """The versions must be equal. With testcontainers 12.2.2, this Kafka module does not wait for the broker."""
@@ -73,6 +76,50 @@ def test_backup_of_a_container(tmp_path: Path) -> None:
     with run_podman() as podman:
         assert podman.run("bash", "-ec", script).stdout == "order-1\n"
     assert (tmp_path / "backup.tar").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.image
+def test_secured_compose_example_keeps_its_users_and_records(tmp_path: Path) -> None:
+    service = read(DOCKER / "secure" / "compose.yaml")["services"]["broker"]
+    options = [f"--env={name}={value}" for name, value in service["environment"].items()]
+    options += [*(f"--publish={port}" for port in service["ports"]), f"--workdir={service['working_dir']}"]
+    start = ["run", "--detach", "--name=broker", *options, "--volume", *service["volumes"], service["image"]]
+    create_user, copy_file = (
+        line.split("compose.yaml ")[1] for line in code_blocks(GUIDE, heading=SECURED)[1].splitlines()
+    )
+    tool = (sys.executable, "-m", "odradek")
+    with run_podman() as podman:
+
+        def docker(*arguments: str) -> str:
+            return podman.run("podman", "--url", podman.url, *arguments).stdout
+
+        for order in ("order-1", "order-2"):
+            docker(*start, *service["command"])
+            eventually(lambda: READY_LINE in docker("logs", "broker"), timeout_s=120, interval_s=0.5)
+            if order == "order-1":
+                docker(*create_user.split())
+                docker(*copy_file.split()[:-1], str(tmp_path))
+            podman.run(*tool, "produce", "orders", "--command-config", tmp_path / "shop.properties", stdin=order)
+            offsets = docker("exec", "broker", "odradek", "get-offsets", "orders")
+            docker("rm", "--force", "broker")
+    assert offsets == "orders:0:2\n"
+
+
+@pytest.mark.image
+def test_an_installation_from_the_host_runs_in_the_image(tmp_path: Path) -> None:
+    start, daily = code_blocks("how-to/production", heading="Run it in a container")
+    script = f"""docker() {{ podman --url "$DOCKER_HOST" "$@"; }}
+        id() {{ echo 993; }}
+        odradek() {{ {sys.executable} -m odradek "$@" --command-config /srv/odradek/admin.properties; }}
+        {sys.executable} -m odradek init /srv/odradek --host localhost --user 993
+        {start}
+        until docker logs broker | grep -q '{READY_LINE}'; do sleep 0.5; done
+        echo order-1 | odradek produce orders
+        {daily}
+        odradek status || true""".replace("/srv/odradek", str(tmp_path / "installation"))
+    with run_podman() as podman:
+        report = podman.run("bash", "-ec", script).stdout
+    assert "topics=1 " in report and "ok       secured" in report and "ok       backed up" in report
 
 
 @pytest.mark.image

@@ -1,10 +1,8 @@
-"""The entrypoint runs the secured Compose example and the `apache/kafka` image's SSL and JAAS variables."""
+"""The entrypoint runs the `apache/kafka` image's SSL and JAAS variables."""
 
 from __future__ import annotations
 
-import json
 import shutil
-import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,13 +13,11 @@ from confluent_kafka.admin import AdminClient
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, pkcs12
 
 from odradek.testing.certificates import CertificateAuthority
-from tests.integration.container.test_manifests import DOCKER, read
-from tests.support.brokers.entry_point import HEALTHCHECK, SCRIPT, EntryPointBroker
+from tests.integration.container.test_manifests import DOCKER
+from tests.support.brokers.entry_point import SCRIPT, EntryPointBroker
 from tests.support.brokers.process import is_reference_run
-from tests.support.clients.http_client import basic, http_get
 from tests.support.clients.sasl import plain_jaas_config
 from tests.support.runner.ports import free_port
-from tests.support.runner.prerequisites import require_program
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek's container entrypoint")
 
@@ -57,45 +53,6 @@ def run_tool(command: str, *arguments: str, config: Path, port: int) -> subproce
     return subprocess.run(
         [sys.executable, "-m", "odradek", command, *options], capture_output=True, text=True, timeout=60
     )
-
-
-def test_secured_compose_example(container: Container, tmp_path: Path) -> None:
-    require_program("openssl", package="openssl")
-    secrets, port = tmp_path / "secrets", container.port
-    subprocess.run([DOCKER / "secure" / "generate-secrets", secrets], check=True, capture_output=True, timeout=60)
-    assert secrets.stat().st_mode & 0o077 == 0 and not list(secrets.rglob("*.key"))
-    service = read(DOCKER / "secure" / "compose.yaml")["services"]["broker"]
-    assert f"./secrets/broker:{SECRETS_MOUNT}:ro" in service["volumes"]
-    container.secrets = secrets / "broker"
-    environment = json.dumps(service["environment"]).replace("://:", "://127.0.0.1:")
-    for old, new in ((":9092", f":{port}"), (":19092", f":{free_port()}"), (SECRETS_MOUNT, str(container.secrets))):
-        environment = environment.replace(old, new)
-    container.set_variables(**json.loads(environment))
-    container.start()
-
-    health = subprocess.run([HEALTHCHECK], env=container.environment, capture_output=True, text=True, timeout=30)
-    assert (health.returncode, health.stdout) == (0, "ready\n")
-    admin, shop = secrets / "admin.properties", tmp_path / "shop.properties"
-    password = (secrets / "admin.password").read_text().strip()
-    for command in (
-        "configs --alter --entity-type users --entity-name shop --add-config SCRAM-SHA-512=[password=shop-secret]",
-        "acls --add --allow-principal User:shop --producer --topic orders",
-        "topics --create --topic orders",
-        "topics --create --topic salaries",
-    ):
-        result = run_tool(*command.split(), config=admin, port=port)
-        assert result.returncode == 0, result.stderr
-    shop.write_text(
-        admin.read_text()
-        + "sasl.mechanism=SCRAM-SHA-512\nsasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule "
-        + 'required username="shop" password="shop-secret";\n'
-    )
-    assert run_tool("topics", "--list", config=shop, port=port).stdout.split() == ["orders"]
-    tls = ssl.create_default_context(cafile=secrets / "ca.pem")
-    logins = ("", basic("shop", "shop-secret"), basic("admin", password))
-    pages = [http_get(container.http_port, "/topics", login, tls=tls) for login in logins]
-    assert [(page.status, "salaries" in page.text) for page in pages] == [(401, False), (200, False), (200, True)]
-    container.assert_hidden(password, "shop-secret", (container.secrets / "keystore.password").read_text().strip())
 
 
 @pytest.mark.linux

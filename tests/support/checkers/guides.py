@@ -62,6 +62,13 @@ class Terminal:
     def save(self, name: str, *parts: str) -> None:
         (self.directory / name).write_text(self._localize("".join(parts)))
 
+    def install(self) -> None:
+        """Create an installation for a loopback listener, and move it into the directory."""
+        ports = f"--port {self._ports['9092']} --http-port {self._ports['9404']}"
+        self.run(f'odradek init new --host broker.example.org {ports} --user "$(id -u)"', "mv new/* .")
+        config = self.directory / "server.properties"
+        config.write_text(config.read_text().replace("0.0.0.0", "127.0.0.1"))
+
     def run(self, *scripts: str, status: int = 0, timeout_s: float = TIMEOUT_S) -> str:
         """Run shell code, replying `y` to questions. Return stdout, followed by stderr if `status` is not 0."""
         result = subprocess.run(
@@ -121,9 +128,10 @@ class Terminal:
             shell.wait()
 
     def _localize(self, text: str) -> str:
-        clients = "|".join(name for name in CLIENT_COMMANDS if name not in ("cluster", "schemas"))
+        clients = "|".join(name for name in CLIENT_COMMANDS if name not in ("cluster", "schemas", "users"))
         for pattern, replacement in (
-            (r"/(?:etc/odradek|run/secrets|tmp|var/lib)(?=[/:\s])|(?=/disk\d)", str(self.directory)),
+            (r"/(?:etc/odradek|srv/odradek|run/secrets|tmp|var/lib)(?=[/:\s])|(?=/disk\d)", str(self.directory)),
+            (r"sudo chown .*|sudo (?:-u odradek )?", ""),
             (
                 rf"odradek (?:{clients}|cluster describe) (?!.*--bootstrap-server)",
                 r"\g<0>--bootstrap-server 127.0.0.1:9092 ",

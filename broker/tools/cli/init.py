@@ -1,0 +1,276 @@
+"""`odradek init`: create a secured installation of a single node, or renew its certificate."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+from argparse import ArgumentTypeError, Namespace
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from ipaddress import ip_address
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from odradek._extras import require_extras
+from odradek.broker.security.keystores import InvalidSslConfig
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser, check_mutually_exclusive, has_option, option_dest
+from odradek.broker.tools.cli.output import print_lines
+from odradek.broker.tools.cli.storage import format_with_users
+from odradek.broker.tools.installation.client_files import DEFAULT_MECHANISM
+from odradek.config.listeners import WILDCARD_HOSTS, is_loopback
+
+if TYPE_CHECKING:
+    from odradek._certificates import Identity
+    from odradek.broker.tools.installation.layout import Installation
+
+DEFAULT_USER = "odradek"
+DEFAULT_PORT, DEFAULT_HTTP_PORT = 9092, 9404
+RENEWAL_DAYS = 90
+CREATION_OPTIONS = ("port", "http-port", "user", "backup-dir", "disk-budget", "strict-retention", "ca")
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the command and return its exit status."""
+    parser = _build_parser()
+    options = parser.parse_args(arguments)
+    check_mutually_exclusive(parser, options, "renew", *CREATION_OPTIONS)
+    if options.renew is None and not options.host:
+        parser.error("--host is required: the name or IP address at which clients reach this machine")
+    if (options.key or options.ca) and not options.certificate:
+        parser.error("--key and --ca require --certificate")
+    if (options.port or DEFAULT_PORT) == (options.http_port or DEFAULT_HTTP_PORT):
+        parser.error("--port and --http-port must differ")
+    require_extras(security="odradek init")
+    from odradek.broker.tools.installation.layout import InstallationError
+
+    try:
+        (_create if options.renew is None else _renew)(options)
+    except (InstallationError, InvalidSslConfig) as error:
+        raise CommandError(str(error)) from None
+    return 0
+
+
+def _build_parser() -> CommandParser:
+    parser = CommandParser(
+        "init",
+        "Create a single node with TLS, passwords, ACLs, a systemd service, a daily backup and a Prometheus config. "
+        "The command writes only inside DIR, which must be new or empty, and prints the remaining steps.",
+    )
+    add = parser.add_argument
+    add("directory", type=_parse_path, metavar="DIR", help="the directory for the config, the secrets and the data")
+    add(
+        "--host",
+        action="append",
+        default=[],
+        type=_parse_host,
+        metavar="NAME",
+        help="the name or IP address that clients use; repeat it to add other names to the certificate",
+    )
+    add("--port", type=_parse_range(1024, 65535), metavar="N", help=f"the Kafka port (default: {DEFAULT_PORT})")
+    add(
+        "--http-port",
+        type=_parse_range(1024, 65535),
+        metavar="N",
+        help=f"the port of the console and the metrics (default: {DEFAULT_HTTP_PORT})",
+    )
+    add("--user", help=f"the name or id of the service's user (default: yourself, or {DEFAULT_USER} if you are root)")
+    add(
+        "--backup-dir",
+        type=_parse_path,
+        metavar="DIR",
+        help="an existing directory for the daily backup, preferably on another disk (default: DIR/backups)",
+    )
+    add(
+        "--disk-budget",
+        type=_parse_range(1, 100),
+        metavar="PERCENT",
+        help="delete the oldest records early to stay below this share of the disk, instead of rejecting producers",
+    )
+    add("--strict-retention", action="store_true", help="delete records soon after they expire")
+    add("--certificate", type=Path, metavar="FILE", help="use your own PEM certificate, followed by its intermediates")
+    add("--key", type=Path, metavar="FILE", help="its unencrypted key, unless that is in the same file")
+    add("--ca", type=Path, metavar="FILE", help="its root certificate, unless clients already trust that")
+    add(
+        "--renew",
+        nargs="?",
+        const=RENEWAL_DAYS,
+        type=_parse_range(0, 36500),
+        metavar="DAYS",
+        help=f"only replace the certificate: with --certificate, or with a new one if it expires within DAYS "
+        f"(default: {RENEWAL_DAYS}) or lacks a --host",
+    )
+    return parser
+
+
+def _parse_path(text: str) -> Path:
+    path = Path(text).resolve()
+    if not re.fullmatch(r"[\w/.+@-]+", str(path), re.ASCII):  # anything else needs quoting in a unit or in log.dirs
+        raise ArgumentTypeError(f"{str(path)!r} may contain only ASCII letters, digits and the characters / . _ - + @")
+    return path
+
+
+def _parse_host(text: str) -> str:
+    host = text.lower().removeprefix("[").removesuffix("]").removesuffix(".")
+    is_valid = re.fullmatch(r"(?=.{1,253}$)([a-z0-9][a-z0-9-]{0,62}\.)*(?!\d+$)[a-z0-9][a-z0-9-]{0,62}", host)
+    with suppress(ValueError):
+        host = str(ip_address(host))
+        is_valid = re.fullmatch(r"[0-9a-f.:]+", host)
+    if not is_valid or host in WILDCARD_HOSTS:
+        raise ArgumentTypeError(f"{text[:80]!r} is not a host name or IP address that clients can use; omit any port")
+    return host
+
+
+def _parse_range(minimum: int, maximum: int) -> Callable[[str], int]:
+    def parse(text: str) -> int:
+        if not re.fullmatch("[0-9]{1,9}", text) or not minimum <= int(text) <= maximum:
+            raise ArgumentTypeError(f"expected a number from {minimum} to {maximum}")
+        return int(text)
+
+    return parse
+
+
+def _find_user(name: str | None) -> pwd.struct_passwd:
+    """Return the service's user. A numeric id needs no account, because it may be that of a container."""
+    own_id = os.geteuid()
+    name = name or (str(own_id) if own_id else DEFAULT_USER)
+    try:
+        user = pwd.getpwuid(int(name)) if name.isdecimal() else pwd.getpwnam(name)
+    except KeyError:
+        if not name.isdecimal():
+            raise CommandError(
+                f"the user {name} does not exist; create it with `useradd --system {name}`, or pass --user"
+            ) from None
+        user = pwd.struct_passwd((name, "", int(name), int(name), "", "/", ""))
+    if own_id not in (0, user.pw_uid):
+        raise CommandError(f"only root can create an installation for the user {name}")
+    return user
+
+
+def _create(options: Namespace) -> None:
+    from odradek.broker.tools.installation import certificates
+    from odradek.broker.tools.installation.layout import Installation
+
+    if options.certificate is None:
+        certificate = certificates.issue_certificate(options.host)
+    else:
+        identity = certificates.load_identity(options.certificate, options.key or options.certificate)
+        certificate = certificates.BrokerCertificate(identity, certificates.load_authorities(options.ca))
+        certificates.check_certificate(identity, certificate.ca_pem, options.host)
+    installation = Installation(
+        directory=options.directory,
+        options=_format_options(options),
+        hosts=options.host,
+        port=options.port or DEFAULT_PORT,
+        http_port=options.http_port or DEFAULT_HTTP_PORT,
+        user=_find_user(options.user),
+        backup_dir=options.backup_dir or options.directory / "backups",
+        certificate=certificate,
+        disk_budget_percent=options.disk_budget or -1,
+        is_retention_strict=options.strict_retention,
+    )
+    is_new = installation.create(lambda path, passwords: format_with_users(str(path), DEFAULT_MECHANISM, passwords))
+    print_lines(_describe_next_steps(installation, is_new=is_new))
+    sys.stdout.flush()
+    for warning in _check_installation(installation):
+        print(f"odradek: warning: {warning}", file=sys.stderr)
+
+
+def _format_options(options: Namespace) -> str:
+    words = [f"--host={host}" for host in options.host]
+    for name in (*CREATION_OPTIONS, "certificate", "key"):
+        if has_option(options, name):
+            value = getattr(options, option_dest(name))
+            words.append(f"--{name}" if value is True else f"--{name}={value}")
+    return ascii(shlex.join(words))[1:-1]
+
+
+def _describe_next_steps(installation: Installation, *, is_new: bool) -> list[str]:
+    directory = installation.directory
+    program = "odradek" if shutil.which("odradek") else shlex.join([sys.executable, "-m", "odradek"])
+    sudo = "sudo " if installation.user.pw_uid != os.geteuid() else ""
+    login = f"--command-config {directory}/admin.properties"
+    return [
+        f"Created an installation in {directory}." if is_new else f"The installation in {directory} already exists.",
+        "",
+        "Start the service, take the first backup, and add a user for your application:",
+        "",
+        f"    sudo cp {directory}/systemd/* /etc/systemd/system/",
+        "    sudo systemctl enable --now odradek odradek-backup odradek-backup.timer",
+        f"    {sudo}{program} users create shop --produce orders --consume payments --group shop {login}",
+        "",
+        f"Check it:        {sudo}{program} status {login}",
+        f"Without systemd: {program} serve {directory}/server.properties, as the user {installation.user.pw_name}",
+        f"Clients:         {installation.address}",
+        f"Console:         https://{installation.http_address}, as admin with the password in admin.properties",
+        f"Prometheus:      {directory}/prometheus/prometheus.yml",
+        f"Daily backup:    {installation.backup_dir}/odradek.tar",
+        "",
+        f"Copy the backup, and everything in {directory} except data, to another machine.",
+    ]
+
+
+def _check_installation(installation: Installation) -> Iterator[str]:
+    """Yield a warning for each fault of this machine that would make the next steps fail."""
+    from odradek.broker.tools.installation.layout import CONFIG_FILE, PROGRAM
+
+    user, host = installation.user, installation.hosts[0]
+
+    def succeeds(*command: str) -> bool:
+        identity = {"user": user.pw_uid, "group": user.pw_gid} if user.pw_uid != os.geteuid() else {}
+        groups = os.getgrouplist(user.pw_name, user.pw_gid) if identity else None
+        try:
+            result = subprocess.run(command, capture_output=True, cwd="/", check=False, extra_groups=groups, **identity)  # type: ignore[call-overload]
+        except OSError:
+            return False
+        return not result.returncode
+
+    if not succeeds(*PROGRAM, "--version"):
+        yield f"the user {user.pw_name} cannot run {shlex.join(PROGRAM)}; install Odradek where every user can read it"
+    if not succeeds("test", "-r", str(installation.directory / CONFIG_FILE)):
+        yield f"the user {user.pw_name} cannot enter {installation.directory} or one of its parent directories"
+    elif not succeeds("test", "-w", f"{installation.backup_dir}/."):
+        yield f"backups will fail until you run: sudo install -d -m 700 -o {user.pw_name} {installation.backup_dir}"
+    if is_loopback(host):
+        yield f"only clients on this machine can connect to {host}"
+    try:
+        socket.getaddrinfo(host, None)
+    except OSError:
+        yield f"{host} does not resolve on this machine; add it to DNS or /etc/hosts before you continue"
+
+
+def _renew(options: Namespace) -> None:
+    from odradek.broker.tools.installation import certificates
+    from odradek.broker.tools.installation.layout import CA_FILE
+
+    keystore, ca_file = options.directory / certificates.KEYSTORE_FILE, options.directory / CA_FILE
+    current = certificates.load_identity(keystore)
+    if options.certificate is not None:
+        identity = certificates.load_identity(options.certificate, options.key or options.certificate)
+        hosts = [host.replace("*", "any") for host in certificates.list_hosts(current.certificate)]
+        ca_pem = certificates.load_authorities(ca_file if ca_file.exists() else None)
+        certificates.check_certificate(identity, ca_pem, [*hosts, *options.host])
+        if identity.certificate.subject != current.certificate.subject:
+            print("odradek: warning: the subject has changed, so the broker needs a restart", file=sys.stderr)
+    elif (authority := certificates.load_issuer(options.directory, current)) is None:
+        return print_lines(
+            [f"Kept the certificate, which has another issuer. It expires on {_format_expiry(current)}."]
+        )
+    elif certificates.needs_renewal(current, options.host, timedelta(days=options.renew)):
+        hosts = list(dict.fromkeys([*certificates.list_hosts(current.certificate), *options.host]))
+        identity = authority.issue_server(current.certificate.subject, hosts=hosts)
+    else:
+        return print_lines([f"Kept the certificate, which is valid until {_format_expiry(current)}."])
+    identity.write_keystore(keystore)
+    print_lines([f"The new certificate is valid until {_format_expiry(identity)}. The broker loads it in 10 seconds."])
+
+
+def _format_expiry(identity: Identity) -> str:
+    return f"{identity.certificate.not_valid_after_utc:%Y-%m-%d}"

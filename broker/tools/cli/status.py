@@ -1,0 +1,283 @@
+"""`odradek status`: check a running broker, and print one screen with a verdict.
+
+The problems are those of the console (`/status.json`). The other checks use the Kafka protocol.
+"""
+
+from __future__ import annotations
+
+import json
+from argparse import Namespace
+from collections.abc import Sequence
+from enum import IntEnum
+from functools import cached_property, partial
+from typing import Any, NamedTuple
+
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import ClusterMetadata
+from odradek.broker.client.errors import ClientError, raise_for_error
+from odradek.broker.client.requests import build_describe_configs
+from odradek.broker.security.http_client import HttpClient, HttpClientError
+from odradek.broker.tools.cli.client_options import (
+    add_connection_options,
+    add_url_option,
+    load_command_properties,
+    open_client,
+    resolve_url,
+)
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.log_dirs import fetch_forecasts
+from odradek.broker.tools.cli.options import CommandParser
+from odradek.broker.tools.cli.output import print_json, print_lines, to_printable
+from odradek.broker.web.console.formatting import format_bytes, format_duration, format_timestamp, pluralize
+from odradek.config.listeners import format_local_address, is_loopback
+from odradek.protocol.errors import ErrorCode
+
+TOPIC_RESOURCE, BROKER_RESOURCE = 2, 4
+MAX_BACKUP_AGE_S = 2 * 86_400
+MAX_PROBLEMS = 5
+TOPICS_PER_REQUEST = 1000
+CERTIFICATE_PROBLEMS = ("certificate_expired", "certificate_expiring")
+DISK_PROBLEMS = ("log_dir_offline", "disk_stalled", "disk_full", "low_disk", "disk_fills_soon")
+
+
+class Level(IntEnum):
+    """The result of a check. The worst one is the command's exit status."""
+
+    OK = 0
+    WARNING = 1
+    ERROR = 2
+
+
+class Check(NamedTuple):
+    """One line of the report. `next_step` is empty unless it is a problem from the console."""
+
+    name: str
+    level: Level
+    detail: str
+    next_step: str = ""
+
+
+Result = tuple[Level, str]
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Print the report, and return the worst `Level`."""
+    parser = CommandParser(
+        "status",
+        "Check that a running broker is durable, secured, compiled, backed up and reachable, and list the console's "
+        "problems. The exit status is 0 if all is well, 1 for warnings, and 2 for errors or if the broker does not "
+        "respond. A secured broker requires an administrator.",
+        usage_error_status=Level.ERROR,
+    )
+    add_connection_options(parser)
+    add_url_option(parser)
+    options = parser.parse_args(arguments)
+    try:
+        properties = load_command_properties(options)
+        with open_client(options, properties=properties) as client:
+            report = _Report(client, client.fetch_metadata(), options, properties)
+            checks = report.run_checks()
+    except CommandError as error:
+        checks = [Check("reachable", Level.ERROR, error.message)]
+    verdict = max(check.level for check in checks)
+    if options.json:
+        rows = [
+            {"name": name, "level": level.name.lower(), "detail": detail, "nextStep": next_step}
+            for name, level, detail, next_step in checks
+        ]
+        print_json({"verdict": verdict.name.lower(), "checks": rows})
+    else:
+        print_lines(to_printable(line.replace("\N{NO-BREAK SPACE}", " ")) for line in _format_report(checks))
+    return verdict.value
+
+
+def _format_report(checks: list[Check]) -> list[str]:
+    problems = [check for check in checks if check.name == "problem"]
+    lines = []
+    for name, level, detail, next_step in checks[: len(checks) - max(len(problems) - MAX_PROBLEMS, 0)]:
+        lines.append(f"{'ok' if level is Level.OK else level.name:<8} {name:<12} {detail}")
+        lines += [f"{'':<22}{next_step}"] if next_step else []
+    if len(problems) > MAX_PROBLEMS:
+        lines.append(f"{'':<22}and {len(problems) - MAX_PROBLEMS} more; see the console or --json")
+    counts = {level: sum(check.level is level for check in checks) for level in (Level.ERROR, Level.WARNING)}
+    summary = " and ".join(pluralize(count, level.name.lower()) for level, count in counts.items() if count)
+    return [*lines, "", f"Verdict: {summary or 'healthy'}"]
+
+
+def _list_names(names: Sequence[str]) -> str:
+    return ", ".join(names[:3]) + (f" and {len(names) - 3:,} more" if len(names) > 3 else "")
+
+
+class _Report:
+    """The checks. One that cannot get its facts raises ClientError, and is reported as a warning."""
+
+    def __init__(
+        self, client: ClusterClient, metadata: ClusterMetadata, options: Namespace, properties: dict[str, str]
+    ) -> None:
+        self._client = client
+        self._metadata = metadata
+        self._find_url = partial(resolve_url, options, properties, client.config, client.connection().host)
+        self._overview: dict[str, Any] = {}
+
+    def run_checks(self) -> list[Check]:
+        reachable, url = Check("reachable", *self._check_addresses()), ""
+        try:
+            self._overview = self._fetch_overview(url := self._find_url())
+        except (ClientError, HttpClientError) as error:
+            detail = f"The other checks need the console{url and ' at '}{url}: {error}"
+            return [reachable, Check("console", Level.WARNING, detail)]
+        checks = [reachable]
+        for name, check in (
+            ("durable", self._check_durability),
+            ("secured", self._check_security),
+            ("compiled", self._check_build),
+            ("backed up", self._check_backup),
+            ("certificate", self._check_certificate),
+            ("disk", self._check_disks),
+        ):
+            try:
+                checks.append(Check(name, *check()))
+            except ClientError as error:
+                checks.append(Check(name, Level.WARNING, f"Unknown: {error.message}"))
+        for issue in self._overview["broker"]["health"]["issues"]:
+            next_step = f"{issue['next_step']} {issue['command']}".strip()
+            checks.append(Check("problem", Level[issue["level"].upper()], issue["message"], next_step))
+        return checks
+
+    def _fetch_overview(self, url: str) -> dict[str, Any]:
+        config = self._client.config
+        headers = {} if config.sasl is None else {"Authorization": config.sasl.get_http_authorization()}
+        client = HttpClient(
+            timeout_s=config.request_timeout_s,
+            max_response_bytes=config.max_response_bytes,
+            ssl_context=config.ssl_context,
+            uses_proxy=False,
+        )
+        response = client.send("GET", f"{url}/status.json", headers=headers)
+        if response.status != 200:
+            raise ClientError(f"HTTP status {response.status}: {response.body[:200].decode(errors='replace').strip()}")
+        try:
+            overview: dict[str, Any] = json.loads(response.body)
+            is_same_cluster = overview["broker"]["info"]["cluster_id"] == self._metadata.cluster_id
+        except (ValueError, LookupError, TypeError):
+            is_same_cluster = False
+        if not is_same_cluster:
+            raise ClientError("it is not the console of this broker; pass --url")
+        if overview["broker"]["visibility"] != "everything":
+            raise ClientError("this user may not describe everything; use an administrator's --command-config")
+        return overview
+
+    @property
+    def _info(self) -> dict[str, Any]:
+        info: dict[str, Any] = self._overview["broker"]["info"]
+        return info
+
+    def _get_level(self, kinds: Sequence[str]) -> Level:
+        """Return the worst level among the console's problems of these kinds."""
+        issues = self._overview["broker"]["health"]["issues"]
+        return max((Level[each["level"].upper()] for each in issues if each["kind"] in kinds), default=Level.OK)
+
+    @cached_property
+    def _config(self) -> dict[str, str]:
+        """The broker's configs."""
+        node_id = self._info["node_id"]
+        return self._describe_configs(BROKER_RESOURCE, [str(node_id)], None, node_id)[str(node_id)]
+
+    def _describe_configs(
+        self, resource_type: int, names: list[str], keys: list[str] | None, broker: int | None = None
+    ) -> dict[str, dict[str, str]]:
+        request, configs = build_describe_configs(resource_type, names, keys=keys), {}
+        for result in self._client.request_results(request, "results", broker=broker):
+            if result.error_code != ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:  # it was deleted a moment ago
+                raise_for_error(result.error_code)
+                configs[result.resource_name] = {each.name: (each.value or "").lower() for each in result.configs}
+        return configs
+
+    def _check_build(self) -> Result:
+        info = self._info
+        text = f"Odradek {info['version']} has run for {format_duration(info['uptime_seconds'])}"
+        if info["form"] == "compiled":
+            return Level.OK, f"{text}, with its compiled modules."
+        return Level.WARNING, f"{text} as pure Python, which is much slower."
+
+    def _check_addresses(self) -> Result:
+        addresses = []
+        for broker in sorted(self._metadata.brokers.values()):
+            address = format_local_address(broker.host, broker.port)
+            try:
+                with ClusterClient(address, self._client.config) as client:
+                    if client.fetch_metadata([]).cluster_id != self._metadata.cluster_id:
+                        raise ClientError("another cluster responds there")
+            except ClientError as error:
+                return Level.ERROR, f"Clients here cannot use the advertised address {address}: {error.message}"
+            addresses.append(address + (" (loopback only)" if is_loopback(broker.host) else ""))
+        return Level.OK, f"The advertised address works from this machine: {_list_names(addresses)}."
+
+    def _check_durability(self) -> Result:
+        if self._info["is_clustered"]:
+            return Level.OK, "Acknowledged records are as durable as PostgreSQL and the object store."
+        if self._config["odradek.log.flush.on.append"] == "true":
+            return Level.OK, "Every acknowledged write survives a power failure."
+        if self._config["odradek.log.journal.enable"] != "true":
+            return Level.WARNING, "A power failure can lose acknowledged records: odradek.log.journal.enable is false."
+        topics, unsafe = sorted(self._metadata.topics), []
+        for start in range(0, len(topics), TOPICS_PER_REQUEST):
+            names = topics[start : start + TOPICS_PER_REQUEST]
+            for topic, config in self._describe_configs(
+                TOPIC_RESOURCE, names, ["journal.enable", "flush.messages"]
+            ).items():
+                if config.get("journal.enable") == "false" and config.get("flush.messages") != "1":
+                    unsafe.append(topic)
+        if unsafe:
+            return Level.WARNING, f"A power failure can lose records of {_list_names(unsafe)}: journal.enable is false."
+        return Level.OK, "Records with acks=all, and transactions, survive a power failure."
+
+    def _list_listeners(self) -> list[dict[str, Any]]:
+        return self._overview["security"]["listeners"] if self._overview["security"] else []
+
+    def _check_security(self) -> Result:
+        listeners = [each for each in self._list_listeners() if not each["protocol"].startswith("HTTP")]
+        if not listeners:
+            return Level.WARNING, "Anyone who can connect may read and delete everything, and nothing is encrypted."
+        config, gaps = self._config, []
+        for listener in listeners:
+            if not listener["protocol"].endswith("SSL"):
+                gaps.append(f"the listener {listener['name']} is not encrypted")
+            if not listener["mechanisms"]:
+                gaps.append(f"the listener {listener['name']} needs no login")
+        for is_open, gap in (
+            (self._overview["security"]["acl_count"] is None, "there is no authorizer"),
+            (config.get("allow.everyone.if.no.acl.found") == "true", "resources without ACLs are open to everyone"),
+            ("user:anonymous" in config.get("super.users", ""), "anonymous clients are super users"),
+            (config["odradek.http.metrics.access"] == "open", "the metrics need no login"),
+        ):
+            gaps += [gap] if is_open else []
+        if gaps:
+            return Level.WARNING, f"Not completely: {'; '.join(gaps)}."
+        return Level.OK, "Clients need TLS, a login and ACLs."
+
+    def _check_certificate(self) -> Result:
+        expiries = [each["certificate_expiry_ms"] for each in self._list_listeners() if each["certificate_expiry_ms"]]
+        if not expiries:
+            return Level.OK, "There is none."
+        days = (min(expiries) - self._info["now_ms"]) // 86_400_000
+        level, date = self._get_level(CERTIFICATE_PROBLEMS), format_timestamp(min(expiries))[:10]
+        return level, f"It expires on {date}, in {pluralize(days, 'day')}." if days >= 0 else f"It expired on {date}."
+
+    def _check_backup(self) -> Result:
+        info = self._info
+        if info["is_clustered"]:
+            noun, age_s = "cluster snapshot", self._overview["cluster"]["snapshot_age_seconds"]
+        else:
+            noun, age_s = "backup", (info["now_ms"] - info["last_backup_ms"]) / 1000 if info["last_backup_ms"] else None
+        if age_s is None:
+            return Level.WARNING, f"No {noun} has been taken."
+        return Level(age_s > MAX_BACKUP_AGE_S), f"The last {noun} is {format_duration(max(age_s, 0))} old."
+
+    def _check_disks(self) -> Result:
+        rows = fetch_forecasts(self._client, [self._info["node_id"]])
+        free_bytes = {each["path"]: each["usable_bytes"] for each in self._overview["inventory"]["log_dirs"]}
+        return self._get_level(DISK_PROBLEMS), " ".join(
+            f"{row['logDir']} has {format_bytes(free_bytes.get(row['logDir']))} free. {row['summary'].splitlines()[0]}"
+            for row in rows
+        )

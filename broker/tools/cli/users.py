@@ -1,0 +1,285 @@
+"""`odradek users`: manage SCRAM users together with their ACLs and client files.
+
+Each action is ordered so that it can be repeated after an interruption.
+"""
+
+from __future__ import annotations
+
+import getpass
+import os
+import re
+import sys
+from argparse import ArgumentTypeError, Namespace
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from odradek._files import write_file
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.config import URL_PROPERTY
+from odradek.broker.client.errors import ResponseError
+from odradek.broker.client.security import inline_key_stores
+from odradek.broker.security.acl import WILDCARD, AclOperation, AclPermissionType, PatternType, ResourceType
+from odradek.broker.security.scram import SCRAM_MECHANISMS
+from odradek.broker.tools.cli import acls
+from odradek.broker.tools.cli.acls import AccessControlEntry, AclsByResource, ResourcePattern
+from odradek.broker.tools.cli.client_options import (
+    add_connection_options,
+    get_config_path,
+    load_command_properties,
+    open_client,
+    read_property_file,
+)
+from odradek.broker.tools.cli.config_quotas import alter_credentials, describe_credentials
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import VERB_ALIASES, CommandParser
+from odradek.broker.tools.cli.output import print_json, print_lines, to_printable
+from odradek.broker.tools.installation.client_files import (
+    DEFAULT_MECHANISM,
+    ClientFiles,
+    ClientPaths,
+    generate_password,
+)
+from odradek.config.listeners import format_local_address
+from odradek.protocol.errors import ErrorCode
+
+DESCRIPTIONS = {
+    "create": "Create a user and its ACLs. Write NAME.properties for Java and odradek, and NAME.librdkafka.conf and "
+    "NAME.ca.pem for librdkafka. A resource name that ends with * is a prefix, and * alone matches every name.",
+    "list": "List the users that have a password or ACLs.",
+    "delete": "Delete a user's password and ACLs, and close its connections.",
+    "set-password": "Change a user's password, and write new client files. Open connections continue.",
+}
+GRANTS = {
+    "produce": ("producer", ResourceType.TOPIC, "TOPIC", "write to this topic, and create it"),
+    "consume": ("consumer", ResourceType.TOPIC, "TOPIC", "read this topic"),
+    "group": ("consumer", ResourceType.GROUP, "GROUP", "join this group and commit its offsets"),
+    "transactional-id": ("producer", ResourceType.TRANSACTIONAL_ID, "ID", "use this transactional id"),
+}
+"""For each option: its role in `odradek acls`, its resource type, its placeholder and what it allows."""
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run one of the actions and return the exit status. Raise CommandError if it fails."""
+    parser = CommandParser("users", "Manage users with passwords and ACLs. Each action has its own --help.")
+    parser.add_argument("action", choices=tuple(DESCRIPTIONS), help="what to do")
+    action = parser.parse_args([VERB_ALIASES.get(word, word) for word in arguments[:1]]).action
+    options = _build_parser(action).parse_args(arguments[1:])
+    properties = load_command_properties(options)
+    with open_client(options, properties=properties) as client:
+        users = _Users(client, options, properties)
+        actions = {
+            "create": users.create,
+            "list": users.show,
+            "delete": users.delete,
+            "set-password": users.set_password,
+        }
+        actions[action]()
+    return 0
+
+
+def _build_parser(action: str) -> CommandParser:
+    parser = CommandParser(f"users {action}", DESCRIPTIONS[action])
+    add_connection_options(parser)
+    add = parser.add_argument
+    if action != "list":
+        add("name", type=str if action == "delete" else _parse_name, metavar="NAME", help="the user's name")
+    if action == "create":
+        for option, (_, _, metavar, text) in GRANTS.items():
+            add(f"--{option}", action="append", default=[], metavar=metavar, help=f"may {text} (repeatable)")
+    if action in ("create", "set-password"):
+        add("--password-stdin", action="store_true", help="read the password from standard input, or else generate it")
+        add("--output-dir", type=Path, metavar="DIR", help="the directory for the client files (default: this one)")
+        add(
+            "--mechanism",
+            choices=tuple(SCRAM_MECHANISMS),
+            help=f"the mechanism of a new password (default: that of your own login, or {DEFAULT_MECHANISM})",
+        )
+    return parser
+
+
+def _parse_name(text: str) -> str:
+    # The name becomes part of file names. ACLs for ANONYMOUS would apply to clients without a login.
+    if not re.fullmatch(r"\w[\w.@+-]{0,199}", text, re.ASCII) or text == "ANONYMOUS":
+        raise ArgumentTypeError("use letters, digits and the characters . _ - + @, and not the name ANONYMOUS")
+    return text
+
+
+def _build_acls(options: Namespace) -> AclsByResource:
+    requested: AclsByResource = {}
+    for option, (role, resource_type, *_) in GRANTS.items():
+        for text in getattr(options, option.replace("-", "_")):
+            is_prefix = text.endswith(WILDCARD) and text != WILDCARD
+            name = text[:-1] if is_prefix else text
+            if text != WILDCARD and not re.fullmatch(
+                r"[\w.-]+" if resource_type == ResourceType.TOPIC else r"[^*]+", name, re.ASCII
+            ):
+                raise CommandError(f"--{option} {text[:80]!r} is neither a name nor a prefix; repeat it for each name")
+            resource = ResourcePattern(resource_type, name, PatternType.PREFIXED if is_prefix else PatternType.LITERAL)
+            requested.setdefault(resource, set()).update(
+                AccessControlEntry(f"User:{options.name}", WILDCARD, operation, AclPermissionType.ALLOW)
+                for operation in acls.ROLE_OPERATIONS[role, resource_type]
+            )
+    return requested
+
+
+def _describe_acls(user_acls: AclsByResource) -> list[str]:
+    """Return a line for each resource, such as `topic orders*: Write, Describe`."""
+    names = {operation: name for name, operation in acls.OPERATIONS.items()}
+    lines = []
+    for (resource_type, name, pattern_type), entries in sorted(user_acls.items()):
+        operations = ", ".join(
+            ("deny " if entry.permission_type == AclPermissionType.DENY else "")
+            + names[entry.operation]
+            + ("" if entry.host == WILDCARD else f" from {entry.host}")
+            for entry in sorted(entries)
+        )
+        suffix = WILDCARD if pattern_type == PatternType.PREFIXED else ""
+        lines.append(to_printable(f"  {resource_type.name.lower().replace('_', ' ')} {name}{suffix}: {operations}"))
+    return lines
+
+
+def _read_password() -> str:
+    password = getpass.getpass() if sys.stdin.isatty() else sys.stdin.read(4096).removesuffix("\n").removesuffix("\r")
+    # The file format of librdkafka has no escapes.
+    if not 0 < len(password) <= 1024 or not password.isprintable() or password != password.strip():
+        raise CommandError("the password must be one line of up to 1,024 characters, without surrounding spaces")
+    return password
+
+
+def _warn(message: str) -> None:
+    print(f"odradek: warning: {message}", file=sys.stderr)
+
+
+class _Users:
+    """The actions, and the credentials and ACLs that existed when the command began."""
+
+    def __init__(self, client: ClusterClient, options: Namespace, properties: Mapping[str, str]) -> None:
+        self._client = client
+        self._options = options
+        self._properties = properties
+        self._mechanisms = {user: sorted(found) for user, found in describe_credentials(client, None)}
+        self._acls: dict[str, AclsByResource] = {}
+        self._has_authorizer = True
+        try:
+            for resource, entries in acls.describe_acls(client, [acls.ANY_RESOURCE]).items():
+                for entry in entries:
+                    kind, _, user = (entry.principal or "").partition(":")
+                    if kind == "User":
+                        self._acls.setdefault(user, {}).setdefault(resource, set()).add(entry)
+        except ResponseError as error:
+            if error.code != ErrorCode.SECURITY_DISABLED:
+                raise
+            self._has_authorizer = False
+
+    def show(self) -> None:
+        users = sorted({*self._mechanisms, *self._acls})
+        if self._options.json:
+            rows = [
+                {"user": user, "mechanisms": self._mechanisms.get(user, [])}
+                | {"acls": acls.to_json_rows(self._acls.get(user, {}))}
+                for user in users
+            ]
+            return print_json({"users": rows})
+        for user in users:
+            heading = f"{to_printable(user)} ({', '.join(self._mechanisms.get(user, ['no SCRAM password']))})"
+            print_lines([heading, *_describe_acls(self._acls.get(user, {}))])
+
+    def create(self) -> None:
+        options, name = self._options, self._options.name
+        requested, existing = _build_acls(options), self._acls.get(name, {})
+        paths = ClientPaths.of(options.output_dir or Path(), name)
+        if requested and not self._has_authorizer:
+            raise CommandError("the broker has no authorizer, so every user has full access; set authorizer.class.name")
+        if name in self._mechanisms:
+            if existing == requested and paths.java.exists() and not options.password_stdin:
+                return self._report(f"The user {name} already exists with these ACLs. Nothing was changed.")
+            raise CommandError(f"the user {name} already exists; use `odradek users set-password` or `odradek acls`")
+        if any(entries - requested.get(resource, set()) for resource, entries in existing.items()):
+            raise CommandError(
+                f"User:{name} already has other ACLs; keep them with `odradek users set-password`, or remove them with "
+                "`odradek users delete`"
+            )
+        files = self._prepare_files(requested, paths)
+        # The credential is last. Until it exists, a repeated command starts again with a new password.
+        written = files.write(paths)
+        acls.create_acls(self._client, requested)
+        alter_credentials(self._client, name, {files.mechanism: f"password={files.password}"}, [])
+        self._report(f"Created the user {name}.", requested, written)
+        if options.consume and not options.group:
+            _warn("without --group, the user can read only partitions that it assigns itself")
+
+    def set_password(self) -> None:
+        name, user_acls = self._find_user()
+        directory, config_path = self._options.output_dir or Path(), get_config_path(self._options)
+        if self._is_own(name) and config_path and not self._options.output_dir:
+            paths = ClientPaths.of(Path(config_path).parent, name)  # the backup timer must not keep the old password
+        else:
+            paths = ClientPaths.of(directory, name)
+        files = self._prepare_files(user_acls, paths)
+        if self._is_own(name):
+            files = replace(files, url=self._properties.get(URL_PROPERTY, ""))
+        # Both passwords are on disk during the change, so that an interruption cannot lock out an administrator.
+        pending = paths.java.with_suffix(".properties.new")
+        write_file(pending, files.format_java())
+        for mechanism in dict.fromkeys([files.mechanism, *self._mechanisms.get(name, [])]):
+            alter_credentials(self._client, name, {mechanism: f"password={files.password}"}, [])
+        written = files.write(paths)
+        pending.unlink()
+        summary = f"Changed the password of {name}. Replace every copy of its files. Open connections continue."
+        self._report(summary, paths=written)
+
+    def delete(self) -> None:
+        name, user_acls = self._find_user()
+        if self._is_own(name):
+            raise CommandError(f"the user {name} cannot delete itself")
+        # The credentials are first, because removing an ACL that denies something would extend the user's rights.
+        for mechanism in self._mechanisms.get(name, []):
+            alter_credentials(self._client, name, {}, [mechanism])
+        for resource, entries in user_acls.items():
+            acls.delete_acls(self._client, resource, entries)
+        count = sum(map(len, user_acls.values()))
+        self._report(f"Deleted the user {to_printable(name)} and its {count} ACLs.")
+
+    def _find_user(self) -> tuple[str, AclsByResource]:
+        name = self._options.name
+        if name == WILDCARD or (name not in self._mechanisms and name not in self._acls):
+            raise CommandError(f"the user {to_printable(name)} does not exist")
+        return name, self._acls.get(name, {})
+
+    def _is_own(self, name: str) -> bool:
+        return self._client.config.sasl is not None and self._client.config.sasl.user == name
+
+    def _prepare_files(self, user_acls: AclsByResource, paths: ClientPaths) -> ClientFiles:
+        """Choose a password, copy the other settings from this connection, and check that `paths` may be replaced."""
+        options, config = self._options, self._client.config
+        known = [options.mechanism, *self._mechanisms.get(options.name, []), config.sasl and config.sasl.mechanism]
+        brokers = self._client.fetch_metadata([]).brokers.values()
+        writable = {
+            resource.resource_type
+            for resource, entries in user_acls.items()
+            if any(entry.operation in (AclOperation.WRITE, AclOperation.ALL) for entry in entries)
+        }
+        files = ClientFiles(
+            user=options.name,
+            password=_read_password() if options.password_stdin else generate_password(),
+            bootstrap_servers=",".join(format_local_address(each.host, each.port) for each in sorted(brokers)),
+            security_protocol="SASL_SSL" if config.ssl_context else "SASL_PLAINTEXT",
+            mechanism=next((each for each in known if each in SCRAM_MECHANISMS), DEFAULT_MECHANISM),
+            ca_pem=inline_key_stores(self._properties).get("ssl.truststore.certificates", ""),
+            is_producer=ResourceType.TOPIC in writable,
+            is_transactional=ResourceType.TRANSACTIONAL_ID in writable,
+        )
+        if paths.java.exists() and not files.replaces(read_property_file(str(paths.java))):
+            raise CommandError(f"{paths.java} is not for this user and broker; move it, or pass --output-dir")
+        if config.sasl is None:
+            _warn("this connection needs no password, so the client files may need another address and protocol")
+        paths.java.parent.mkdir(parents=True, exist_ok=True)
+        return files
+
+    def _report(self, summary: str, user_acls: AclsByResource | None = None, paths: Sequence[Path] = ()) -> None:
+        if self._options.json:
+            return print_json({"user": self._options.name, "files": list(map(os.fspath, paths))})
+        labels = ("Java and odradek", "librdkafka and kcat", "Certificate authority")
+        print_lines([summary, *_describe_acls(user_acls or {})])
+        print_lines(f"{label + ':':<23}{path}" for label, path in zip(labels, paths, strict=False))

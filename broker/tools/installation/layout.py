@@ -1,0 +1,186 @@
+"""Creates the files of an installation. See docs/design/adr/0047-installation.md.
+
+They are written to a staging directory and then moved into place. `server.properties` is last in both steps. A repeated
+command therefore discards a staging directory without that file, and finishes the move of any other.
+"""
+
+from __future__ import annotations
+
+import fcntl  # noqa: TID251 - the portable lock needs a writable file, and this locks a directory
+import os
+import pwd
+import shlex
+import shutil
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from odradek._files import sync_directory, write_file
+from odradek.broker.tools.installation import templates
+from odradek.broker.tools.installation.certificates import AUTHORITY_FILE, KEYSTORE_FILE, BrokerCertificate
+from odradek.broker.tools.installation.client_files import DEFAULT_MECHANISM, ClientFiles, generate_password
+from odradek.config.listeners import format_local_address
+
+ADMIN, METRICS_USER = "admin", "prometheus"
+CONFIG_FILE, ADMIN_FILE, CA_FILE = "server.properties", "admin.properties", "ca.pem"
+STAGING_DIR = ".init"
+SERVICE_ENTRIES = (CONFIG_FILE, ADMIN_FILE, "backups", "data", "tls")
+"""The entries that belong to the service's user. That user cannot change the others, such as the unit files."""
+PROGRAM = (sys.executable, "-P", "-m", "odradek")
+
+FormatStorage = Callable[[Path, dict[str, str]], None]
+"""Formats the log directories of a config file, and creates SCRAM users from passwords by user name."""
+
+
+class InstallationError(Exception):
+    """The installation cannot be created or changed. The message is one line."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Installation:
+    """The settings of a new installation.
+
+    Attributes:
+        directory: An absolute path that needs no quoting, as is `backup_dir`.
+        options: The command-line options. They are stored in the config, and a repeated command must have the same.
+        hosts: The names in the certificate. The first one is advertised.
+        user: The service's user.
+        disk_budget_percent: -1 for no disk budget.
+    """
+
+    directory: Path
+    options: str
+    hosts: list[str]
+    port: int
+    http_port: int
+    user: pwd.struct_passwd
+    backup_dir: Path
+    certificate: BrokerCertificate
+    disk_budget_percent: int
+    is_retention_strict: bool
+
+    @property
+    def address(self) -> str:
+        """The advertised host and port."""
+        return format_local_address(self.hosts[0], self.port)
+
+    @property
+    def http_address(self) -> str:
+        """The host and port of the HTTPS server."""
+        return format_local_address(self.hosts[0], self.http_port)
+
+    def create(self, format_storage: FormatStorage) -> bool:
+        """Create the files, and return False if the same command has already done so.
+
+        Raises:
+            InstallationError: The directory has other contents, or another command is using it.
+            OSError: A file cannot be written.
+        """
+        directory, staging = self.directory, self.directory / STAGING_DIR
+        with ExitStack() as stack:
+            stack.callback(os.umask, os.umask(0o022))  # the service's user must be able to enter the directory
+            directory.mkdir(parents=True, exist_ok=True)
+            sync_directory(directory.parent)
+            os.umask(0o077)
+            stack.callback(os.close, lock := os.open(directory, os.O_RDONLY))
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise InstallationError(f"another `odradek init` is writing to {directory}") from None
+            is_new = not any((each / CONFIG_FILE).exists() for each in (directory, staging))
+            if is_new:
+                if others := sorted(set(os.listdir(directory)) - {STAGING_DIR, "lost+found"}):
+                    raise InstallationError(f"{directory} must be empty, but contains {others[0]}; nothing was changed")
+                if staging.exists():
+                    shutil.rmtree(staging)
+                self._stage(staging, format_storage)
+            if staging.exists():
+                self._move_into_place(staging)
+        with (directory / CONFIG_FILE).open(errors="replace") as file:
+            if file.readline().rstrip() != self._header:
+                raise InstallationError(
+                    f"{directory} already has an installation with other options; nothing was changed"
+                )
+        return is_new
+
+    @property
+    def _header(self) -> str:
+        return f"# Created by: odradek init {self.options}"
+
+    def _stage(self, staging: Path, format_storage: FormatStorage) -> None:
+        for name in ("", "tls", "prometheus", "systemd"):
+            (staging / name).mkdir()
+        if self.backup_dir == self.directory / "backups":
+            (staging / "backups").mkdir()
+        identity, ca_pem, authority = self.certificate
+        identity.write_keystore(staging / KEYSTORE_FILE)
+        if authority is not None:
+            authority.identity.write_keystore(staging / AUTHORITY_FILE)
+        if ca_pem:
+            for name in (CA_FILE, "prometheus/odradek.ca.pem"):
+                write_file(staging / name, ca_pem, 0o644)
+
+        passwords = {user: generate_password() for user in (ADMIN, METRICS_USER)}
+        url = f"https://{self.http_address}"
+        admin = ClientFiles(
+            user=ADMIN, password=passwords[ADMIN], bootstrap_servers=self.address, ca_pem=ca_pem, url=url
+        )
+        write_file(staging / ADMIN_FILE, admin.format_java())
+        write_file(staging / "prometheus/odradek.password", passwords[METRICS_USER])
+        scrape_config = templates.PROMETHEUS_CONFIG.format(
+            http_address=self.http_address,
+            tls_config="{ca_file: odradek.ca.pem}" if ca_pem else "{}",
+            metrics_user=METRICS_USER,
+        )
+        write_file(staging / "prometheus/prometheus.yml", scrape_config, 0o644)
+        # Our own certificate also covers the loopback address, so backups depend on neither DNS nor a firewall.
+        self._write_units(staging / "systemd", url if authority is None else f"https://127.0.0.1:{self.http_port}")
+        for name in ("prometheus", "systemd"):
+            (staging / name).chmod(0o755)
+
+        draft = write_file(staging / f"{CONFIG_FILE}.draft", self._format_config())
+        format_storage(draft, passwords)
+        draft.rename(staging / CONFIG_FILE)
+        sync_directory(staging)
+
+    def _format_config(self) -> str:
+        return templates.SERVER_PROPERTIES.format(
+            header=self._header,
+            port=self.port,
+            address=self.address,
+            http_port=self.http_port,
+            hosts=",".join(self.hosts),
+            mechanism=DEFAULT_MECHANISM,
+            admin=ADMIN,
+            metrics_user=METRICS_USER,
+            is_retention_strict=str(self.is_retention_strict).lower(),
+            disk_budget_percent=self.disk_budget_percent,
+        )
+
+    def _write_units(self, directory: Path, url: str) -> None:
+        for name, template in (
+            ("odradek.service", templates.BROKER_SERVICE),
+            ("odradek-backup.service", templates.BACKUP_SERVICE),
+            ("odradek-backup.timer", templates.BACKUP_TIMER),
+        ):
+            text = template.format(
+                directory=self.directory,
+                backup_dir=self.backup_dir,
+                program=shlex.join(PROGRAM).replace("%", "%%"),
+                url=url,
+                sandbox=templates.SANDBOX.format(user=self.user.pw_name),
+            )
+            write_file(directory / name, text, 0o644)
+
+    def _move_into_place(self, staging: Path) -> None:
+        for source in sorted(staging.iterdir(), key=lambda path: path.name == CONFIG_FILE):
+            if os.path.lexists(target := self.directory / source.name):
+                raise InstallationError(f"{target} already exists, and was kept")
+            if source.name in SERVICE_ENTRIES and self.user.pw_uid != os.geteuid():
+                for path in (*source.rglob("*"), source):  # no other user can enter the staging directory
+                    os.chown(path, self.user.pw_uid, self.user.pw_gid, follow_symlinks=False)
+            source.rename(target)
+        staging.rmdir()
+        sync_directory(self.directory)

@@ -1,0 +1,132 @@
+"""The text of an installation's config and unit files, as `str.format` templates."""
+
+SERVER_PROPERTIES = """\
+{header}
+# Restart the broker after a change. ${{config.dir}} is the directory of this file.
+
+# Under systemd, another log directory must also be added to ReadWritePaths in odradek.service.
+log.dirs=${{config.dir}}/data
+
+# The broker listens on all interfaces. Clients must be able to reach the advertised address.
+listeners=SASL_SSL://0.0.0.0:{port}
+advertised.listeners=SASL_SSL://{address}
+
+# Connections are encrypted. A renewed certificate needs no restart.
+ssl.keystore.type=PEM
+ssl.keystore.location=${{config.dir}}/tls/broker.pem
+
+# Clients need a password, and may do only what their ACLs allow. See `odradek users --help`.
+sasl.enabled.mechanisms={mechanism}
+authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
+super.users=User:{admin}
+
+# The console, the metrics and backups use HTTPS and the same passwords.
+odradek.http.listener=0.0.0.0:{http_port}
+odradek.http.ssl.enable=true
+odradek.http.allowed.hosts={hosts}
+odradek.http.metrics.users=User:{metrics_user}
+
+# Records are deleted after seven days, unless their topic has its own retention.
+log.retention.hours=168
+# Whether records are deleted soon after they expire, instead of when their segment is complete.
+odradek.log.retention.strict={is_retention_strict}
+# Near this percentage of the disk, the oldest records are deleted early. With -1, a full disk rejects producers.
+odradek.log.dir.max.percent={disk_budget_percent}
+"""
+
+PROMETHEUS_CONFIG = """\
+# Use this file as Prometheus's config, or add its entries to yours. Paths are relative to Prometheus's config file.
+rule_files: ["*alerts.yml"]
+scrape_configs:
+  - job_name: odradek  # the alert rules and the dashboards select this name
+    scrape_interval: 15s
+    static_configs: [{{targets: ["{http_address}"]}}]
+    scheme: https
+    tls_config: {tls_config}
+    basic_auth: {{username: {metrics_user}, password_file: odradek.password}}
+"""
+
+# MemoryDenyWriteExecute would break the TLS callbacks, and ProcSubset would hide the routing table.
+SANDBOX = """\
+User={user}
+UMask=0077
+CapabilityBoundingSet=
+NoNewPrivileges=yes
+LockPersonality=yes
+PrivateDevices=yes
+PrivateTmp=yes
+ProtectClock=yes
+ProtectControlGroups=yes
+ProtectHome=read-only
+ProtectHostname=yes
+ProtectKernelLogs=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+ProtectProc=invisible
+ProtectSystem=strict
+RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX
+RestrictNamespaces=yes
+RestrictRealtime=yes
+RestrictSUIDSGID=yes
+SystemCallArchitectures=native
+SystemCallFilter=@system-service
+SystemCallErrorNumber=ENOSYS"""
+
+BROKER_SERVICE = """\
+[Unit]
+Description=Odradek broker
+After=network.target
+RequiresMountsFor={directory}/data
+
+[Service]
+Type=notify
+ExecStart={program} serve {directory}/server.properties
+SyslogIdentifier=odradek
+Restart=on-failure
+RestartSec=5
+# Log recovery can take a long time.
+TimeoutStartSec=infinity
+TimeoutStopSec=30
+# Only the broker gets SIGTERM, and it stops its own child processes.
+KillMode=mixed
+LimitNOFILE=100000
+
+ReadWritePaths={directory}/data
+InaccessiblePaths=-{directory}/tls/ca.key -{directory}/admin.properties -{backup_dir}/odradek.tar
+{sandbox}
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+BACKUP_SERVICE = """\
+[Unit]
+Description=Odradek backup and certificate renewal
+After=odradek.service
+RequiresMountsFor={directory} {backup_dir}
+
+[Service]
+Type=oneshot
+Environment=ODRADEK_COMMAND_CONFIG={directory}/admin.properties ODRADEK_URL={url}
+ExecStart={program} backup create {backup_dir}/odradek.tar
+# This command also runs after a failed backup.
+ExecStopPost={program} init {directory} --renew
+SyslogIdentifier=odradek-backup
+Restart=on-failure
+RestartSec=1h
+
+ReadWritePaths=-{backup_dir} {directory}/tls
+{sandbox}
+"""
+
+BACKUP_TIMER = """\
+[Unit]
+Description=Daily Odradek backup and certificate renewal
+
+[Timer]
+OnCalendar=daily
+Persistent=true
+
+[Install]
+WantedBy=timers.target
+"""

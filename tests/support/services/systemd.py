@@ -1,0 +1,133 @@
+"""A server that boots systemd in the image's file system, and a client machine, each with its own network namespace."""
+
+from __future__ import annotations
+
+import subprocess
+import uuid
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from tests.support.brokers import container_image
+from tests.support.clients.raw_client import eventually
+from tests.support.runner.prerequisites import require_program, skip_or_fail
+
+HOST_NAME, SERVER_ADDRESS, CLIENT_ADDRESS = "broker.example.org", "192.0.2.1", "192.0.2.2"
+TIMEOUT_S = 180
+HOSTS = f"127.0.0.1 localhost\n{SERVER_ADDRESS} {HOST_NAME} kafka.example.org\n"
+INSTALL = (
+    "apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends systemd sudo"
+)
+BOOT = """
+mount --bind "$1" "$1" && cd "$1"
+mount -t proc proc proc && mount --bind -o ro proc/sys proc/sys
+mount -t sysfs -o ro sysfs sys && mount -t cgroup2 cgroup2 sys/fs/cgroup
+mount -t tmpfs -o mode=755 tmpfs dev
+cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty dev
+pivot_root . media && umount --lazy /media
+exec env -i container=test setpriv --bounding-set=-sys_module,-sys_time,-sys_rawio /lib/systemd/systemd
+"""
+"""The kernel's settings are read-only and there are no block devices, so systemd cannot change the host."""
+
+
+class Server:
+    """Runs commands on the server and on the client machine."""
+
+    def __init__(self, directory: Path, root: Path, cgroup: Path, server_network: int, client_network: int) -> None:
+        self.root = root
+        self._directory = directory
+        self._cgroup = cgroup
+        self._server_network = server_network
+        self._client_network = client_network
+        self._process: subprocess.Popen[bytes] | None = None
+        self._init_pid = ""
+
+    def boot(self) -> None:
+        """Start systemd, and wait until it has started the enabled units."""
+        command = ["sh", "-ec", f'mkdir {self._cgroup}; echo $$ > {self._cgroup}/cgroup.procs; exec "$@"', "sh"]
+        command += ["nsenter", f"--target={self._server_network}", "--net", "unshare", "--cgroup", "--ipc", "--mount"]
+        command += ["--uts", "--pid", "--kill-child", "sh", "-ec", BOOT, "sh", str(self.root)]
+        self._process = process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
+
+        def has_booted() -> bool:
+            assert process.poll() is None, "systemd has exited"
+            self._init_pid = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().strip()
+            # Before the root directory has changed, a command would run on the host's files.
+            if not self._init_pid or Path(f"/proc/{self._init_pid}/comm").read_text() != "systemd\n":
+                return False
+            return self.run("systemctl is-system-running || true").strip() in ("running", "degraded")
+
+        eventually(has_booted, timeout_s=TIMEOUT_S, interval_s=0.2, what="systemd has booted")
+
+    def shut_down(self) -> None:
+        """Stop all units in order."""
+        assert self._process is not None
+        subprocess.run(["kill", "-s", "RTMIN+4", self._init_pid], check=True)
+        self._process.wait(TIMEOUT_S)
+        self.kill()
+
+    def kill(self) -> None:
+        """End all processes immediately."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+            self._process = None
+            eventually(lambda: "populated 0" in (self._cgroup / "cgroup.events").read_text(), timeout_s=TIMEOUT_S)
+            for directory in sorted(self._cgroup.glob("**/"), reverse=True):
+                directory.rmdir()
+
+    def run(self, script: str) -> str:
+        """Run shell code on the server as root in /root, and return its output."""
+        namespaces = ["nsenter", f"--target={self._init_pid}", "--all"]
+        return _run([*namespaces, "env", "-i", "PATH=/usr/sbin:/usr/bin", "sh", "-ec", f"cd /root\n{script}"])
+
+    def client_command(self, *command: object) -> list[str]:
+        """Return the command line that runs a program of the host on the client machine, in the test's directory."""
+        script = f'cd {self._directory}; mount --bind {self.root}/etc/hosts /etc/hosts; exec "$@"'
+        namespaces = ["nsenter", f"--target={self._client_network}", "--net", "unshare", "--mount"]
+        return [*namespaces, "sh", "-ec", script, "sh", *map(str, command)]
+
+    def run_client(self, *command: object, stdin: str = "") -> str:
+        """Run a program on the client machine, and return its output."""
+        return _run(self.client_command(*command), stdin)
+
+
+def _run(command: list[str], stdin: str = "") -> str:
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert not result.returncode, f"{command[-1]}\n{result.stdout}{result.stderr}"
+    return result.stdout
+
+
+@contextmanager
+def run_server(directory: Path) -> Iterator[Server]:
+    """Boot a server on which Odradek is installed in /opt/odradek."""
+    ip = require_program("ip", package="iproute2")
+    mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
+    hierarchy = next((path for _, path, kind, *_ in mounts if kind == "cgroup2"), None)
+    if reason := container_image.unavailable_reason() or ("" if hierarchy else "systemd needs cgroup v2"):
+        skip_or_fail(reason)
+    own_cgroup = Path("/proc/self/cgroup").read_text().rpartition("0::")[2].strip()
+    with ExitStack() as stack:
+        container = container_image.Container(container_image.ensure_built(), directory)
+        stack.callback(container.close)
+        container_image.buildah(
+            "run", "--isolation=chroot", "--user=0", container.name, "sh", "-c", INSTALL, timeout_s=600
+        )
+        (container.root / "etc/hosts").write_text(HOSTS)
+
+        networks = []
+        for _ in range(2):  # each namespace lasts until the input of its process is closed
+            command = ["unshare", "--net", "sh", "-ec", f"{ip} link set lo up; echo; read -r _"]
+            process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+            assert process.stdout is not None and process.stdout.readline()
+            networks.append(process.pid)
+        link = f"{ip} link add eth0 type veth peer name eth0 netns {networks[1]};"
+        for pid, address, script in zip(networks, (SERVER_ADDRESS, CLIENT_ADDRESS), (link, ""), strict=True):
+            script += f"{ip} address add {address}/24 dev eth0; {ip} link set eth0 up"
+            _run(["nsenter", f"--target={pid}", "--net", "sh", "-ec", script])
+
+        cgroup = Path(f"{hierarchy}{own_cgroup}") / f"odradek-test-{uuid.uuid4().hex}"
+        server = Server(directory, container.root, cgroup, *networks)
+        stack.callback(server.kill)
+        server.boot()
+        yield server
