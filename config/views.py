@@ -523,9 +523,7 @@ class HttpSecurityConfig(NamedTuple):
 
     is_ssl_enabled: bool = False
     is_metrics_open: bool = key("odradek.http.metrics.access", lambda access: access == "open")
-    metrics_users: frozenset[str] = key(
-        "odradek.http.metrics.users", lambda text: frozenset(map(str.strip, (text or "").split(";")))
-    )
+    metrics_users: frozenset[str] = key("odradek.http.metrics.users", parse_super_users)
     allows_plaintext_login: bool = key("odradek.http.allow.plaintext.login")
     failure_delay_ms: int = 100
 

@@ -19,6 +19,7 @@ FEATURE_TESTS = {
     "tiered storage": "integration/tiered/test_embedded_tiering",
     "scheduled delivery": "conformance/test_scheduled_clients",
     "security": "conformance/test_embedded_security",
+    "installation": "integration/installation/test_users",
     "quotas": "conformance/test_quotas",
     "schemas": "conformance/test_schema_registry_clients integration/test_schema_validation",
     "mirrors": "integration/test_mirror_copying",

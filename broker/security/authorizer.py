@@ -32,6 +32,7 @@ from odradek.broker.security.acl import (
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.audit import logger as audit_logger
 from odradek.broker.security.cidr import parse_cidr, to_address_number
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import AuthorizerConfig
 
 MAX_CACHED_DECISIONS: Final = 16_384
@@ -76,6 +77,11 @@ class StandardAuthorizer:
     def acl_count(self) -> int:
         """Number of ACLs."""
         return len(self._acls or ())
+
+    @property
+    def is_permissive(self) -> bool:
+        """Whether an unknown or anonymous client can have access without any ACL that allows it."""
+        return self._allows_by_default or ANONYMOUS_PRINCIPAL in self._super_users
 
     def update(self, acls: Mapping[bytes, Acl], changed_ids: Iterable[bytes] | None = None) -> None:
         """Replace the ACLs. The next decision uses the new ones.

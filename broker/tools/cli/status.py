@@ -239,19 +239,18 @@ class _Report:
         listeners = [each for each in self._list_listeners() if not each["protocol"].startswith("HTTP")]
         if not listeners:
             return Level.WARNING, "Anyone who can connect may read and delete everything, and nothing is encrypted."
-        config, gaps = self._config, []
+        security, gaps = self._overview["security"], []
         for listener in listeners:
             if not listener["protocol"].endswith("SSL"):
                 gaps.append(f"the listener {listener['name']} is not encrypted")
             if not listener["mechanisms"]:
                 gaps.append(f"the listener {listener['name']} needs no login")
-        for is_open, gap in (
-            (self._overview["security"]["acl_count"] is None, "there is no authorizer"),
-            (config.get("allow.everyone.if.no.acl.found") == "true", "resources without ACLs are open to everyone"),
-            ("user:anonymous" in config.get("super.users", ""), "anonymous clients are super users"),
-            (config["odradek.http.metrics.access"] == "open", "the metrics need no login"),
-        ):
-            gaps += [gap] if is_open else []
+        if security["acl_count"] is None:
+            gaps.append("there is no authorizer")
+        elif security["is_permissive"]:
+            gaps.append("allow.everyone.if.no.acl.found or an anonymous super user grants access without ACLs")
+        if self._config["odradek.http.metrics.access"] == "open":
+            gaps.append("the metrics need no login")
         if gaps:
             return Level.WARNING, f"Not completely: {'; '.join(gaps)}."
         return Level.OK, "Clients need TLS, a login and ACLs."

@@ -369,6 +369,8 @@ class SecuritySummary(NamedTuple):
     acl_count: int | None
     denials: tuple[DenialRow, ...] | None
     failed_logins: tuple[FailedLoginRow, ...] | None
+    is_permissive: bool | None = None
+    """Whether access is possible without ACLs. None unless the user may describe everything."""
 
 
 class ObjectStoreRow(NamedTuple):

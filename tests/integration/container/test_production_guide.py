@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.image, pytest.mark.jvm, pytest.mark.timeout(1200)]
 
 GUIDE = "how-to/production"
 LOGIN = "--command-config /srv/odradek/admin.properties"
+PRODUCER = java.MAIN_CLASSES["kafka-console-producer"]
 
 
 def follow(server: Server, heading: str) -> str:
@@ -93,7 +94,7 @@ def test_five_commands_survive_a_reboot_a_renewal_and_a_restore(tmp_path: Path, 
             shutil.copy(path, tmp_path)
         follow_as_client(server, "Connect an application", kcat)
         address = ("--bootstrap-server", "broker.example.org:9092", "--topic", "orders")
-        produce = java.command_line("kafka-console-producer", *address, "--command-config", "shop.properties")
+        produce = java.command_line(PRODUCER, *address, "--command-config", "shop.properties")
         server.run_client(*produce, stdin="order-3\n")
         assert "Deleted the user billing" in follow_as_client(server, "Manage users", kcat)
         check_prometheus(server, tmp_path)

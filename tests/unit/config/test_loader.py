@@ -101,6 +101,40 @@ def test_unknown_key_warning_suggests_intended_key():
     )
 
 
+@pytest.mark.parametrize(
+    "name",
+    [
+        "odradek.log.flush.on.apend",
+        "odradek.flush.on.append",
+        "odradek.log.flush_on_append",
+        "odradeck.log.flush.on.append",
+        "ordadek.log.flush.on.append",
+        "Odradek.log.flush.on.append",
+        "odradeklog.flush.on.append",
+    ],
+)
+def test_misspelt_extension_key_is_an_error_with_a_suggestion(name):
+    """Covers PROD-03."""
+    for environ, overrides in (({}, [f"{name}=true"]), ({f"KAFKA_{name}_".upper().replace(".", "_"): "true"}, [])):
+        with pytest.raises(InvalidConfig, match=r"did you mean odradek\.log\.flush\.on\.append\?"):
+            load_config(None, environ, overrides)
+
+
+@pytest.mark.parametrize("service", ["KAFKA", "KAFKA_ODRADEK", "KAFKA_ODRADEK_HEADLESS"])
+def test_variables_of_a_kubernetes_service_are_ignored(service):
+    address, port = "tcp://10.0.0.1:9092", "9092"
+    links = {"SERVICE_HOST": "10.0.0.1", "SERVICE_PORT": port, "SERVICE_PORT_TCP_CLIENTS": port, "PORT": address}
+    links |= {"PORT_9092_TCP": address, "PORT_9092_TCP_ADDR": "10.0.0.1", "PORT_9092_TCP_PORT": port}
+    loaded = load_config(None, {f"{service}_{name}": value for name, value in links.items()}, [])
+    assert not loaded.warnings and loaded.resolver.static.keys() == {"listeners", "log.dirs"}
+
+
+def test_config_dir_is_the_directory_of_the_file(tmp_path):
+    (tmp_path / "server.properties").write_text("log.dirs=${config.dir}/a,${config.dir}/b\n")
+    resolver = load_config(str(tmp_path / "server.properties"), {}, []).resolver
+    assert resolver.get("log.dirs") == (f"{tmp_path}/a", f"{tmp_path}/b")
+
+
 TIERED = "remote.log.storage.system.enable=true"
 
 

@@ -28,6 +28,7 @@ def read_security(components: MonitoredComponents, *, includes_events: bool) -> 
         return summary
     offset_ms = components.clock.now_ms() - components.clock.monotonic_ns() // 1_000_000
     return summary._replace(
+        is_permissive=security.authorizer is None or security.authorizer.is_permissive,
         denials=tuple(
             DenialRow(
                 time_ms=offset_ms + denial.monotonic_ns // 1_000_000,

@@ -85,6 +85,14 @@ def test_unknown_keys_warn_and_serve(started_configs, capsys):
     assert len(warnings) == 2 and "a.b" in warnings[0] and "c.d" in warnings[1]
 
 
+def test_config_prints_only_changed_values_unless_asked(capsys):
+    overrides = ["--override=num.partitions=3", "--override=log.retention.hours=168"]
+    assert main(["config", *overrides]) == 0
+    assert capsys.readouterr().out == "num.partitions=3  # --override\n"
+    assert main(["config", *overrides, "--all"]) == 0
+    assert "log.dirs=./data  # built-in default\n" in capsys.readouterr().out
+
+
 def test_config_prints_values_with_their_source(started_configs, capsys):
     assert main(["config", "--override", "log.retention.hours=1", "--override", "ssl.key.password=hunter2"]) == 0
     out = capsys.readouterr().out

@@ -1,0 +1,81 @@
+"""`odradek status` reports each missing safeguard, and never calls a broker healthy without checking it."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from odradek.broker.tools.installation import certificates
+from tests.integration.installation.conftest import Server
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.checkers.guides import Terminal
+from tests.support.clients import cli
+from tests.support.clients.tool_host import CommandResult
+from tests.support.runner.ports import free_port
+
+pytestmark = pytest.mark.single_node("starts its own brokers")
+
+LEVELS = ("ok", "warning", "error")
+
+
+def find_faults(result: CommandResult) -> dict[str, str]:
+    """Return the details by check. The build and the console's other problems depend on the machine."""
+    report = json.loads(result.out)
+    assert (
+        LEVELS[result.code] == report["verdict"] == max((each["level"] for each in report["checks"]), key=LEVELS.index)
+    )
+    faults = {each["name"]: each["detail"] for each in report["checks"] if each["level"] != "ok"}
+    return {name: detail for name, detail in faults.items() if name not in ("compiled", "problem", "disk")}
+
+
+def test_an_installation_passes_until_a_topic_leaves_the_journal(server: Server) -> None:
+    assert find_faults(server.run("status", "--json")).keys() == {"backed up"}
+    server.run("backup", "create", "backup.tar")
+    assert not find_faults(server.run("status", "--json"))
+    assert f"{server.directory}/data has " in server.run("status").out
+    server.run("topics", "create", "clicks", "--config", "journal.enable=false")
+    assert "clicks" in find_faults(server.run("status", "--json"))["durable"]
+    server.run("topics", "delete", "clicks")
+
+
+def test_a_user_with_a_partial_view_gets_no_healthy_verdict(server: Server) -> None:
+    server.run("users", "create", "shop")
+    url = (server.directory / "admin.properties").read_text().rpartition("odradek.url=")[2].strip()
+    result = cli.run_unchecked("status", "--json", "--command-config", "shop.properties", "--url", url)
+    assert "administrator" in find_faults(result)["console"]
+
+
+def test_a_stopped_broker_is_an_error() -> None:
+    result = cli.run_unchecked("status", "--json", bootstrap=f"127.0.0.1:{free_port()}")
+    assert result.code == 2 and find_faults(result).keys() == {"reachable"}
+
+
+def test_every_missing_safeguard_is_reported(tmp_path: Path) -> None:
+    terminal = Terminal(tmp_path)
+    terminal.install()
+    identity = certificates.load_identity(keystore := tmp_path / certificates.KEYSTORE_FILE)
+    authority = certificates.load_issuer(tmp_path, identity)
+    assert authority is not None
+    authority.issue_server(not_after=datetime.now(UTC) + timedelta(days=10)).write_keystore(keystore)
+    overrides = (
+        "odradek.log.journal.enable=false",
+        "allow.everyone.if.no.acl.found=true",
+        "advertised.listeners=SASL_SSL://127.0.0.1:19092",
+    )
+    with terminal.serving(" --override ".join(["odradek serve server.properties", *overrides])):
+        result = cli.run_unchecked("status", "--json", "--command-config", "admin.properties")
+        text = cli.run_unchecked("status", "--command-config", "admin.properties").out
+    assert result.code == 2 and "listener SASL_SSL expires in" in text and "Verdict: 1 error and " in text
+    assert find_faults(result).keys() == {"reachable", "durable", "secured", "backed up", "certificate"}
+
+
+def test_a_development_broker_is_unsecured_and_not_confused_with_another(
+    broker: BrokerProcess, broker_factory: BrokerFactory
+) -> None:
+    for console, expected in ((broker, {"secured", "backed up"}), (broker_factory(), {"console"})):
+        url = f"http://127.0.0.1:{console.http_port}"
+        result = cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap)
+        assert find_faults(result).keys() >= expected

@@ -1,0 +1,154 @@
+"""`odradek users` grants exactly the requested rights, and its client files work."""
+
+from __future__ import annotations
+
+import io
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from confluent_kafka import Consumer, Producer
+
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.errors import ClientError
+from odradek.broker.client.security import with_security
+from odradek.broker.tools.cli import users
+from odradek.broker.tools.cli.client_options import read_property_file
+from odradek.broker.tools.installation import client_files
+from odradek.protocol.messages.metadata import MetadataRequest
+from tests.integration.installation.conftest import Server
+
+pytestmark = pytest.mark.single_node("starts its own broker")
+
+
+def connect(path: Path | str) -> ClusterClient:
+    properties = read_property_file(str(path))
+    return ClusterClient(properties["bootstrap.servers"], with_security(ClientConfig(), properties))
+
+
+def can_log_in(path: Path | str) -> bool:
+    try:
+        with connect(path) as client:
+            client.fetch_metadata([])
+    except ClientError:
+        return False
+    return True
+
+
+def read_librdkafka_file(user: str) -> dict[str, Any]:
+    lines = Path(f"{user}.librdkafka.conf").read_text().splitlines()
+    return dict(line.split("=", 1) for line in lines if not line.startswith("#"))
+
+
+def list_acls(server: Server, user: str) -> set[str]:
+    rows = json.loads(server.run("acls", "list", "--principal", f"User:{user}", "--json").out)["acls"]
+    assert all((row["host"], row["permissionType"]) == ("*", "ALLOW") for row in rows)
+    return {f"{row['operation']} {row['resourceType']} {row['patternType']} {row['name']}" for row in rows}
+
+
+def test_a_transactional_application_works_with_exactly_its_rights(server: Server) -> None:
+    rights = ("--produce", "shop.*", "--consume", "shop.orders", "--group", "shop", "--transactional-id", "shop-*")
+    result = server.run("users", "create", "shop", *rights)
+    assert list_acls(server, "shop") == {
+        *(f"{operation} TOPIC PREFIXED shop." for operation in ("WRITE", "CREATE", "DESCRIBE")),
+        *(f"{operation} TOPIC LITERAL shop.orders" for operation in ("READ", "DESCRIBE")),
+        *(f"{operation} TRANSACTIONAL_ID PREFIXED shop-" for operation in ("WRITE", "DESCRIBE")),
+        "READ GROUP LITERAL shop",
+    }
+    config = read_librdkafka_file("shop")
+    assert config["metadata.recovery.strategy"] == "none"
+    assert config["sasl.password"] not in result.text + server.log.read_text()
+    assert {Path(name).stat().st_mode & 0o777 for name in ("shop.properties", "shop.librdkafka.conf")} == {0o600}
+    producer = Producer(config | {"transactional.id": "shop-1"})
+    producer.init_transactions(60)
+    producer.begin_transaction()
+    producer.produce("shop.orders", b"order-1")
+    producer.commit_transaction(60)
+    consumer = Consumer(config | {"group.id": "shop", "auto.offset.reset": "earliest"})
+    consumer.subscribe(["shop.orders"])
+    assert consumer.poll(60).value() == b"order-1"
+    consumer.close()
+    assert "  topic shop.*: Write, Create, Describe\n" in server.run("users", "list").out
+
+
+def test_deletion_ends_the_connections_and_acls_of_only_that_user(server: Server) -> None:
+    for user in ("leaver", "stayer"):
+        server.run("users", "create", user, "--consume", "*", "--group", "*")
+    server.run("configs", "alter", "--user", "leaver", "--add-config", "SCRAM-SHA-256=[password=second]")
+    with connect("leaver.properties") as leaver, connect("stayer.properties") as stayer:
+        connections = leaver.connection(), stayer.connection()
+        assert not server.run("users", "delete", "leaver").code
+        with pytest.raises(ClientError):
+            connections[0].request(MetadataRequest(topics=[]))
+        connections[1].request(MetadataRequest(topics=[]))
+    assert "leaver" not in server.run("users", "list").out and len(list_acls(server, "stayer")) == 3
+
+    Path("old.properties").write_text(Path("leaver.properties").read_text())
+    assert not server.run("users", "create", "leaver").code
+    assert can_log_in("leaver.properties") and not can_log_in("old.properties") and not list_acls(server, "leaver")
+
+
+def test_a_chosen_password_needs_no_escaping(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    server.run("users", "create", "quoted", "--produce", "quoted")
+    Path("old.properties").write_text(Path("quoted.properties").read_text())
+    monkeypatch.setattr("sys.stdin", io.StringIO('a "b" \\ #c=d,iterations=1];é\n'))
+    assert not server.run("users", "set-password", "quoted", "--password-stdin").code
+    assert can_log_in("quoted.properties") and not can_log_in("old.properties")
+    assert Producer(read_librdkafka_file("quoted")).list_topics(timeout=60).brokers
+    monkeypatch.setattr("sys.stdin", io.StringIO("a\nssl.ca.location=other\n"))
+    assert "one line" in server.run("users", "set-password", "quoted", "--password-stdin").err
+
+
+@pytest.mark.parametrize("step", range(5))
+def test_an_interrupted_creation_can_be_repeated(server: Server, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
+    completed = []
+    with monkeypatch.context() as patch:
+        for owner, name in ((client_files, "write_file"), (users.acls, "create_acls"), (users, "alter_credentials")):
+
+            def call(*arguments: object, original: Any = getattr(owner, name)) -> None:
+                completed.append(original(*arguments))
+                if len(completed) > step:
+                    raise KeyboardInterrupt
+
+            patch.setattr(owner, name, call)
+        command = ("users", "create", user := f"interrupted-{step}", "--produce", "orders")
+        assert server.run(*command).code == 130
+    assert not server.run(*command).code
+    assert can_log_in(f"{user}.properties") and len(list_acls(server, user)) == 3
+    assert read_librdkafka_file(user)["sasl.password"] in Path(f"{user}.properties").read_text()
+
+
+def test_the_administrator_keeps_access_when_changing_its_password(server: Server) -> None:
+    before = read_property_file(str(server.directory / "admin.properties"))
+    assert not server.run("users", "set-password", "admin").code
+    after = read_property_file(str(server.directory / "admin.properties"))
+    assert {key for key in before if before[key] != after[key]} == {"sasl.jaas.config"}
+    assert not server.run("backup", "create", "backup.tar").code
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "create admin",
+        "create ANONYMOUS",
+        "create ../escape",
+        "create * --consume orders",
+        "create new --produce a,b",
+        "create new --group a*b",
+        "create ghost --produce orders",
+        "create foreign",
+        "set-password missing",
+        "delete missing",
+        "delete admin",
+        "delete *",
+    ],
+)
+def test_a_rejected_command_changes_nothing(server: Server, command: str) -> None:
+    server.run("acls", "add", "--allow-principal", "User:ghost", "--allow-principal", "User:*", "--topic", "leftover")
+    Path("foreign.properties").write_text("bootstrap.servers=another:9092\n")
+    before = server.run("users", "list", "--json")
+    assert server.run("users", *command.split()).code == 1
+    assert server.run("users", "list", "--json") == before and not before.code
+    assert [path.read_text() for path in Path().iterdir()] == ["bootstrap.servers=another:9092\n"]
