@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.security.jaas import SCRAM_LOGIN_MODULE
 from odradek.broker.tools.cli.client_options import read_property_file
 from odradek.broker.tools.installation import certificates
 from odradek.config.loader import load_config

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -104,15 +105,15 @@ def test_a_chosen_password_needs_no_escaping(server: Server, monkeypatch: pytest
 @pytest.mark.parametrize("step", range(5))
 def test_an_interrupted_creation_can_be_repeated(server: Server, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
     completed = []
+
+    def call_and_interrupt(original: Any, *arguments: object) -> None:
+        completed.append(original(*arguments))
+        if len(completed) > step:
+            raise KeyboardInterrupt
+
     with monkeypatch.context() as patch:
         for owner, name in ((client_files, "write_file"), (users.acls, "create_acls"), (users, "alter_credentials")):
-
-            def call(*arguments: object, original: Any = getattr(owner, name)) -> None:
-                completed.append(original(*arguments))
-                if len(completed) > step:
-                    raise KeyboardInterrupt
-
-            patch.setattr(owner, name, call)
+            patch.setattr(owner, name, partial(call_and_interrupt, getattr(owner, name)))
         command = ("users", "create", user := f"interrupted-{step}", "--produce", "orders")
         assert server.run(*command).code == 130
     assert not server.run(*command).code

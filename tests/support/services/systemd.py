@@ -14,6 +14,7 @@ from tests.support.runner.prerequisites import require_program, skip_or_fail
 
 HOST_NAME, SERVER_ADDRESS, CLIENT_ADDRESS = "broker.example.org", "192.0.2.1", "192.0.2.2"
 TIMEOUT_S = 180
+PATH = "PATH=/usr/sbin:/usr/bin"
 HOSTS = f"127.0.0.1 localhost\n{SERVER_ADDRESS} {HOST_NAME} kafka.example.org\n"
 INSTALL = (
     "apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends systemd sudo"
@@ -24,6 +25,7 @@ mount -t proc proc proc && mount --bind -o ro proc/sys proc/sys
 mount -t sysfs -o ro sysfs sys && mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t tmpfs -o mode=755 tmpfs dev
 cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty dev
+mkdir dev/pts && mount -t devpts -o ptmxmode=666 devpts dev/pts && ln -s pts/ptmx dev/ptmx
 pivot_root . media && umount --lazy /media
 exec env -i container=test setpriv --bounding-set=-sys_module,-sys_time,-sys_rawio /lib/systemd/systemd
 """
@@ -78,8 +80,8 @@ class Server:
 
     def run(self, script: str) -> str:
         """Run shell code on the server as root in /root, and return its output."""
-        namespaces = ["nsenter", f"--target={self._init_pid}", "--all"]
-        return _run([*namespaces, "env", "-i", "PATH=/usr/sbin:/usr/bin", "sh", "-ec", f"cd /root\n{script}"])
+        script = f"trap '[ $? = 0 ] || journalctl --no-pager --lines 40 >&2' EXIT; cd /root\n{script}"
+        return _run(["nsenter", f"--target={self._init_pid}", "--all", "env", "-i", PATH, "sh", "-ec", script])
 
     def client_command(self, *command: object) -> list[str]:
         """Return the command line that runs a program of the host on the client machine, in the test's directory."""
@@ -114,6 +116,7 @@ def run_server(directory: Path) -> Iterator[Server]:
             "run", "--isolation=chroot", "--user=0", container.name, "sh", "-c", INSTALL, timeout_s=600
         )
         (container.root / "etc/hosts").write_text(HOSTS)
+        (container.root / "etc/hostname").write_text(HOST_NAME)
 
         networks = []
         for _ in range(2):  # each namespace lasts until the input of its process is closed

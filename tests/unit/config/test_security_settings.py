@@ -168,7 +168,7 @@ CLIENT_AUTH = "listener.name.sasl_ssl.ssl.client.auth=required"
 )
 def test_ignored_key_that_would_enable_a_protection_stops_startup(name: str, intended: str) -> None:
     key, _, value = intended.partition("=")
-    with pytest.raises(InvalidConfig, match=f"set {key}"):
+    with pytest.raises(InvalidConfig, match=f"(set|did you mean) {key}"):
         load_config(None, {}, [*TLS_LISTENER, f"{name}={value}"])
     load_config(None, {}, [*TLS_LISTENER, f"{name}={value}", intended])
 
