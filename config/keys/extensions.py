@@ -380,7 +380,8 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         0,
         Range(0),
-        "The disk budget never deletes records that are younger than this. Producers get a retriable error instead.",
+        "The disk budget keeps records for at least this long after their arrival, whatever their timestamps. "
+        "Producers get a retriable error instead.",
         CLUSTER_WIDE,
     ),
     broker_key(

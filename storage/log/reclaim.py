@@ -84,7 +84,7 @@ def iter_reclaimable(log: PartitionLog, *, min_age_ms: int) -> Iterator[Reclaima
     """Yield the oldest segments that are not protected. May block on index pages. The log may change between two items.
 
     Args:
-        min_age_ms: Younger records are protected, unless the remote tier has them.
+        min_age_ms: Records that arrived more recently are protected, unless the remote tier has them.
 
     Raises:
         StorageFailure: A file operation failed.
@@ -118,11 +118,18 @@ def _iter_reclaimable(state: LogState, min_age_ms: int) -> Iterator[ReclaimableS
         if timestamp_ms > now_ms:  # a producer's wrong clock must not make other topics lose their records instead
             timestamp_ms = now_ms if successor is None else successor.created_ms
         newest_ms = max(newest_ms, timestamp_ms)
-        if is_only_copy and min_age_ms and now_ms - newest_ms < min_age_ms:
+        if is_only_copy and min_age_ms and now_ms - _get_readable_since_ms(state, segment) < min_age_ms:
             return
         size_bytes, arrival_ms = _estimate_segment_bytes(state, segment), max(newest_ms, segment.appended_ms)
         yield ReclaimableSegment(end_offset, size_bytes, newest_ms, is_only_copy, arrival_ms)
         segment = state.segments.next_segment(segment)  # `successor` may have been deleted meanwhile
+
+
+def _get_readable_since_ms(state: LogState, segment: LogSegment) -> int:
+    """Return when a segment's last record arrived or, if it was scheduled, became due."""
+    due_ms = segment.retention_timestamp() if state.config.is_scheduled else 0
+    # Only the file has the time of the appends before startup, or before the budget was set.
+    return max(segment.appended_ms, state.fs.mtime_ms(segment.log.path), due_ms)
 
 
 def find_oversized(log: PartitionLog, max_bytes: int, budget_set_ms: int) -> list[OversizedSegment]:
@@ -156,9 +163,11 @@ def estimate_reclaimable(
     """Like `iter_reclaimable`, but assume that the given segments have been split."""
     parts = {each.offsets.start: each.estimate_parts() for each in splits}
     base_offset = log._state.segments.first().base_offset
+    old_segments = iter_reclaimable(log, min_age_ms=min_age_ms)
     for segment in iter_reclaimable(log, min_age_ms=0):
+        is_young = next(old_segments, None) is None
         for part in parts.get(base_offset, [segment]):
-            if min_age_ms and log._state.clock.now_ms() - part.timestamp_ms < min_age_ms:
+            if is_young and (part is segment or get_age_ms(log, part) < min_age_ms):
                 return
             yield part
         base_offset = segment.end_offset
