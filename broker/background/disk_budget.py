@@ -58,6 +58,7 @@ MAX_SPLIT_WAIT_S = 120
 MIN_REWRITE_STEPS = 4
 """Large segments that total more than this are from before the budget. The cleaner rewrites them before a deletion."""
 RETRY_INTERVAL_S = 1.0
+FREE_SPACE_POLL_INTERVAL_S = 2.0
 WARNING_INTERVAL_S = 60
 
 Splits = dict[Partition, list[OversizedSegment]]
@@ -152,8 +153,9 @@ class DiskBudgetManager:
     async def start(self, scheduler: Scheduler) -> None:
         """Start one job per directory, which is idle until a check is requested. Raises like `validate_percent`."""
         self._configured_ms = self._clock.now_ms()  # a loaded segment counts as created when it was loaded
-        if self._static_config.max_percent > 0:
+        if self._static_config.max_percent > 0 or self._config.max_percent > 0:
             await asyncio.gather(*map(self._dir_monitor.check, self._logs.dirs))
+        if self._static_config.max_percent > 0:
             # A dynamic message.max.bytes must not prevent startup, because only a running broker can change it.
             self.validate_percent(self._static_config.max_percent, self._static_config.min_budget_bytes)
         for log_dir in self._logs.dirs:
@@ -181,41 +183,55 @@ class DiskBudgetManager:
 
     # --- measuring and planning ---
 
-    async def measure(self, log_dir: LogDir, max_bytes: int | None = None) -> DirUsage:
+    async def measure(self, log_dir: LogDir, max_bytes: int = -1, max_percent: float = -1) -> DirUsage:
         """Measure a directory, whether or not it has a budget.
 
         Args:
-            max_bytes: A budget to assume instead of the configured one.
+            max_bytes: If positive, a budget to assume instead of the configured one.
+            max_percent: Like `max_bytes`, as a percentage.
 
         Raises:
             StorageFailure: The disk is stalled, or a file operation failed.
         """
-        deleted_paths = self._logs.list_deleted_paths(log_dir)
-        paths = [os.path.join(log_dir.path, name) for name in (f"{CLUSTER_METADATA_TOPIC}-0", REMOTE_INDEX_CACHE_DIR)]
-        paths += [log.path for log in log_dir.offline_logs.values()]
+        neighbours = self._list_neighbours(log_dir)
+        deleted_paths, paths = self._logs.list_deleted_paths(log_dir), _list_other_paths(log_dir)
+        neighbour_paths = [
+            path for each in neighbours for path in (*self._logs.list_deleted_paths(each), *_list_other_paths(each))
+        ]
 
-        def read_sizes() -> tuple[DiskSpace, int, int]:
+        def read_sizes() -> tuple[DiskSpace, int, int, int]:
             measure = partial(reclaim.measure_paths, self._fs)
-            return log_dir.disk_space(), measure(deleted_paths), measure(paths)
+            return log_dir.disk_space(), measure(deleted_paths), measure(paths), measure(neighbour_paths)
 
         run = partial(self._executors.run, Pool.METADATA, read_sizes, disk=log_dir.disk)
-        space, deleted_bytes, used_bytes = await unless_stalled(run, log_dir.disk)
-        free_bytes = min(space.usable_bytes, log_dir.disk.spare_bytes)
-        # A volume in a shared pool, as with ZFS or APFS, appears to shrink when other programs fill the pool.
-        space = max(space, self._largest_spaces.get(log_dir, space), key=self._dir_monitor.get_capacity_bytes)
-        self._largest_spaces[log_dir] = space
-        config, max_bytes = self._config, self._resolve_budget(space, max_bytes)
-        partitions, compaction_bytes, has_journal = [], 0, False
+        space, deleted_bytes, used_bytes, neighbour_bytes = await unless_stalled(run, log_dir.disk)
+        used_bytes += deleted_bytes
+        partitions, neighbour_disks = [], {each.disk for each in neighbours}
         async for partition in sliced(iter_snapshot(self._partitions)):
             log, future_log = partition.log, self._logs.future_logs.get(partition.tp)
-            if log.disk is log_dir.disk or (future_log is not None and future_log.log_dir is log_dir):
-                partitions.append(partition)
-                used_bytes += reclaim.estimate_disk_bytes(log)
-                compaction_bytes = max(compaction_bytes, _estimate_compaction_bytes(log, max_bytes))
-                has_journal |= log.config.journal_enable
-        used_bytes += deleted_bytes
+            for disk in {log.disk} if future_log is None else {log.disk, future_log.log_dir.disk}:
+                if disk is log_dir.disk:
+                    partitions.append(partition)
+                    used_bytes += reclaim.estimate_disk_bytes(log)
+                elif disk in neighbour_disks:
+                    neighbour_bytes += reclaim.estimate_disk_bytes(log)
+        config = self._config
+        if max_bytes <= 0 and max_percent <= 0:
+            max_bytes, max_percent = config.max_bytes, config.max_percent
+        max_bytes = self._resolve_budget(log_dir, space, used_bytes + neighbour_bytes, max_bytes, max_percent)
+        compaction_bytes, has_journal = 0, False
+        async for partition in sliced(partitions):
+            compaction_bytes = max(compaction_bytes, _estimate_compaction_bytes(partition.log, max_bytes))
+            has_journal |= partition.log.config.journal_enable
         temporary_bytes = compaction_bytes + (get_max_journal_bytes(max_bytes) if has_journal else 0)
+        free_bytes = min(space.usable_bytes, log_dir.disk.spare_bytes)
         return DirUsage(partitions, used_bytes, deleted_bytes, temporary_bytes, max_bytes, config, free_bytes)
+
+    def _list_neighbours(self, log_dir: LogDir) -> list[LogDir]:
+        """Return the other log directories on the same volume."""
+        devices = {each: space.device_id for each, space in self._dir_monitor.disk_space.items()}
+        device_id = devices.pop(log_dir, None)
+        return [each for each in devices if device_id is not None and devices[each] == device_id]
 
     async def measure_free_bytes(self) -> int:
         """Return how much the online directories can take before they are full or delete records early."""
@@ -228,11 +244,20 @@ class DiskBudgetManager:
                     total_bytes += max(0, min(usage.volume_free_bytes, limit_bytes))
         return total_bytes
 
-    def _resolve_budget(self, space: DiskSpace, max_bytes: int | None) -> int:
-        config = self._config
-        limits = [config.max_bytes, space.total_bytes * config.max_percent // 100] if max_bytes is None else [max_bytes]
-        limits.append(self._dir_monitor.get_capacity_bytes(space))  # some file systems report no size
-        return max(min([limit for limit in limits if limit > 0], default=1 << 60), MIN_DISK_BUDGET_BYTES)
+    def _resolve_budget(self, log_dir: LogDir, space: DiskSpace, log_bytes: int, max_bytes: int, percent: float) -> int:
+        """Return a directory's budget in bytes. `log_bytes` is the usage of all log directories on its volume."""
+        # A volume in a shared pool, as with ZFS or APFS, appears to shrink when other programs fill the pool.
+        largest = max(space, self._largest_spaces.get(log_dir, space), key=self._dir_monitor.get_capacity_bytes)
+        self._largest_spaces[log_dir] = largest
+        capacity_bytes = self._dir_monitor.get_capacity_bytes(largest)
+        limits = [limit for limit in (max_bytes, capacity_bytes) if limit > 0]  # some file systems report no size
+        if percent > 0 and (volume_bytes := largest.total_bytes - largest.reserved_bytes) > 0:
+            disks = [each.disk for each in (log_dir, *self._list_neighbours(log_dir))]
+            own_bytes = log_bytes + sum(map(_get_reserved_bytes, disks))
+            foreign_bytes = min(max(volume_bytes - space.usable_bytes - own_bytes, 0), volume_bytes // 2)
+            limits.append(int((volume_bytes - foreign_bytes) * percent / 100))
+            limits.append((capacity_bytes - foreign_bytes) // len(disks))
+        return max(min(limits, default=1 << 60), MIN_DISK_BUDGET_BYTES)
 
     async def plan_splits(self, usage: DirUsage, budget_set_ms: int) -> Splits:
         """Select the segments from before the budget that are split before records are deleted. Raises like `plan`."""
@@ -292,7 +317,13 @@ class DiskBudgetManager:
     # --- checks ---
 
     async def _check_when_requested(self, log_dir: LogDir) -> None:
-        request = self._check_requests[log_dir]
+        request, disk = self._check_requests[log_dir], log_dir.disk
+        while self._config.max_percent > 0 and not request.is_set():
+            with suppress(TimeoutError):
+                async with timeout(FREE_SPACE_POLL_INTERVAL_S):
+                    await request.wait()
+            if disk.budget is not None and disk.spare_bytes < disk.budget.step_bytes:
+                request.set()  # other programs are filling the volume, and a full volume gets no appends
         await request.wait()
         request.clear()
         budget = log_dir.disk.budget
@@ -324,7 +355,7 @@ class DiskBudgetManager:
             with suppress(TimeoutError):
                 async with timeout(MAX_CLEANING_WAIT_S):
                     await self._cleaner.clean_now()
-            usage = await self._update(log_dir, budget)
+            usage = await self._update(log_dir, budget, usage)
         self.request_offload()
         has_freed = False
 
@@ -332,13 +363,13 @@ class DiskBudgetManager:
             nonlocal usage, has_freed
             if usage.excess_bytes > 0 and await delete(usage):
                 await self._checkpoints.purge_now(log_dir)
-                usage, has_freed = await self._update(log_dir, budget), True
+                usage, has_freed = await self._update(log_dir, budget, usage), True
 
         await free(self._has_deleted_files)
         await free(self._delete_expired)
         if splits := await self.plan_splits(usage, self._configured_ms):
             await self._split(log_dir, budget, usage, splits)
-            usage = await self._update(log_dir, budget)
+            usage = await self._update(log_dir, budget, usage)
         if usage.config != config or self._cleaner.is_closing:  # the next check repeats the rolls and splits
             return True
         await free(self._delete_planned)
@@ -356,9 +387,10 @@ class DiskBudgetManager:
             )
         return False
 
-    async def _update(self, log_dir: LogDir, budget: DiskBudget) -> DirUsage:
+    async def _update(self, log_dir: LogDir, budget: DiskBudget, previous: DirUsage | None = None) -> DirUsage:
+        """Measure a directory. The budget stays that of `previous`, because some file systems free space late."""
         written_bytes = budget.written_bytes  # the measurement may miss later appends
-        usage = await self.measure(log_dir)
+        usage = await self.measure(log_dir, previous.max_bytes if previous and previous.config == self._config else -1)
         is_changed = abs(usage.max_bytes - budget.max_bytes) > budget.step_bytes  # the size of some volumes fluctuates
         if is_changed:
             logger.info(
@@ -451,6 +483,17 @@ async def _wait_for_consumers(plan: dict[Partition, list[ReclaimableSegment]]) -
         if last.is_only_copy and last.end_offset >= log.active_segment.base_offset:
             wait_ms = max(wait_ms, CONSUMER_GRACE_MS - reclaim.get_age_ms(log, last))
     await asyncio.sleep(wait_ms / 1000)
+
+
+def _list_other_paths(log_dir: LogDir) -> list[str]:
+    """Return the data in a directory that belongs to no online partition."""
+    paths = [os.path.join(log_dir.path, name) for name in (f"{CLUSTER_METADATA_TOPIC}-0", REMOTE_INDEX_CACHE_DIR)]
+    return paths + [log.path for log in log_dir.offline_logs.values()]
+
+
+def _get_reserved_bytes(disk: Disk) -> int:
+    """Return the broker's space that does not count towards the budget: emergency space and a backup's files."""
+    return disk.emergency_bytes + (0 if disk.held_files is None else disk.held_files.retained_bytes)
 
 
 def _get_deletion_order(candidate: tuple[ReclaimableSegment, Partition]) -> tuple[bool, int]:

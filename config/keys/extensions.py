@@ -372,7 +372,8 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         -1,
         Range(-1, 100),
-        "Like odradek.log.dir.max.bytes, in percent of the directory's volume. If both are set, the lower one applies.",
+        "Like odradek.log.dir.max.bytes, in percent of the space that other files leave on the directory's volume. "
+        "At least half of the volume is assumed to be available. If both keys are set, the lower budget applies.",
         CLUSTER_WIDE,
     ),
     broker_key(

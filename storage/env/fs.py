@@ -28,6 +28,8 @@ class DiskSpace(NamedTuple):
     usable_bytes: int
     reserved_bytes: int = 0
     """The free space that only privileged users may use."""
+    device_id: int | None = None
+    """The same for all directories on the file system, or None if it is unknown."""
 
 
 class FileCounter(Protocol):

@@ -463,7 +463,8 @@ class PosixFileSystem:
         """Return the disk space of the file system that contains `path`."""
         stat_result = os.statvfs(path)  # noqa: TID251
         blocks = stat_result.f_blocks, stat_result.f_bavail, stat_result.f_bfree - stat_result.f_bavail
-        return DiskSpace(*(count * stat_result.f_frsize for count in blocks))
+        total_bytes, usable_bytes, reserved_bytes = (count * stat_result.f_frsize for count in blocks)
+        return DiskSpace(total_bytes, usable_bytes, reserved_bytes, os.stat(path).st_dev)  # noqa: TID251
 
     def realpath(self, path: str) -> str:
         """Return the path with links resolved."""

@@ -6,6 +6,7 @@ import re
 from contextlib import suppress
 from typing import NamedTuple
 
+from odradek.broker.background.disk_budget import DirUsage, DiskBudgetManager
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.context import PageContext, PageRenderers
@@ -71,7 +72,7 @@ async def show_disks(page: PageContext) -> PageRenderers:
                     forecast = forecast._replace(topics=tuple(topics))
                 if match is not None:
                     with suppress(StorageError):
-                        preview = await _preview(page, log_dir, _to_bytes(match, space.total_bytes))
+                        preview = await _preview(page, log_dir, match)
                 budget_bytes = None if budget is None else budget.max_bytes
                 rows.append(DiskRow(log_dir.path, space.usable_bytes, budget_bytes, forecast, preview))
     view = {"log_dirs": tuple(rows), "early_deletions": await _read_losses(page)}
@@ -80,15 +81,17 @@ async def show_disks(page: PageContext) -> PageRenderers:
     )
 
 
-def _to_bytes(match: re.Match[str], total_bytes: int) -> int:
-    number, percent, prefix, binary = match.groups()
-    unit = total_bytes / 100 if percent else (1024 if binary else 1000) ** " kmgt".index((prefix or " ").lower())
-    return max(int(float(number) * unit), 1)
+async def _measure(manager: DiskBudgetManager, log_dir: LogDir, budget: re.Match[str]) -> DirUsage:
+    number, percent, prefix, binary = budget.groups()
+    if percent and float(number):
+        return await manager.measure(log_dir, max_percent=float(number))
+    unit = (1024 if binary else 1000) ** " kmgt".index((prefix or " ").lower())
+    return await manager.measure(log_dir, max_bytes=max(int(float(number) * unit), 1))
 
 
-async def _preview(page: PageContext, log_dir: LogDir, max_bytes: int) -> BudgetPreview:
+async def _preview(page: PageContext, log_dir: LogDir, budget: re.Match[str]) -> BudgetPreview:
     manager, now_ms = page.components.disk_budget, page.components.clock.now_ms()
-    usage = await manager.measure(log_dir, max_bytes)
+    usage = await _measure(manager, log_dir, budget)
     rows: dict[str, LossRow] = {}
     splits = await manager.plan_splits(usage, now_ms)
     plan = sorted((await manager.plan(usage, splits)).items(), key=lambda item: item[1][-1].timestamp_ms)
