@@ -49,14 +49,16 @@ from odradek.storage.segment.names import CLUSTER_METADATA_TOPIC, REMOTE_INDEX_C
 from odradek.storage.types import TopicPartition
 
 MIN_ROLL_BYTES = 64 * 1024
+NEGLIGIBLE_FRACTION = 0.01
+"""Less than this fraction of the budget is not worth deleting or compacting."""
 MAX_CONCURRENT_DELETIONS = 4
 CONSUMER_GRACE_MS = 2_000
 """A log is emptied only this long after an append, so that consumers that keep up can fetch its last records."""
 MAX_CLEANING_WAIT_S = 20
-"""Less than the default request.timeout.ms, because producers may be waiting."""
+"""Applies only while producers are waiting, so it is less than the default request.timeout.ms."""
 MAX_SPLIT_WAIT_S = 120
 MIN_REWRITE_STEPS = 4
-"""Large segments that total more than this are from before the budget. The cleaner rewrites them before a deletion."""
+"""Large segments that total more than this are from before the budget. The cleaner splits them before a deletion."""
 RETRY_INTERVAL_S = 1.0
 FREE_SPACE_POLL_INTERVAL_S = 2.0
 WARNING_INTERVAL_S = 60
@@ -347,15 +349,7 @@ class DiskBudgetManager:
         """Roll segments and free space. Return False if producers have no space and nothing could be freed."""
         usage = await self._update(log_dir, budget)
         config = usage.config
-        uncompacted_bytes = sum(each.log.active_segment.size for each in usage.partitions if each.log.config.is_compact)
         await self._roll_segments(usage)
-        needs_compaction = uncompacted_bytes > MIN_REWRITE_STEPS * budget.step_bytes
-        if usage.excess_bytes > 0 and needs_compaction and not log_dir.disk.is_full:
-            # Obsolete records should not displace other topics.
-            with suppress(TimeoutError):
-                async with timeout(MAX_CLEANING_WAIT_S):
-                    await self._cleaner.clean_now()
-            usage = await self._update(log_dir, budget, usage)
         self.request_offload()
         has_freed = False
 
@@ -367,6 +361,7 @@ class DiskBudgetManager:
 
         await free(self._has_deleted_files)
         await free(self._delete_expired)
+        usage = await self._compact(log_dir, budget, usage)
         if splits := await self.plan_splits(usage, self._configured_ms):
             await self._split(log_dir, budget, usage, splits)
             usage = await self._update(log_dir, budget, usage)
@@ -407,6 +402,9 @@ class DiskBudgetManager:
         """Roll the larger active segments. The others total at most two steps, or MIN_ROLL_BYTES each."""
         partitions = [each for each in usage.partitions if each.log.active_segment.size >= MIN_ROLL_BYTES]
         min_bytes = 2 * usage.max_bytes // BUDGET_STEPS // max(len(partitions), 4)
+        await self._roll(partitions, min_bytes)
+
+    async def _roll(self, partitions: list[Partition], min_bytes: int) -> None:
         async for partition in sliced(partitions):
             log = partition.log
             is_writable = partition.failure is None and not (log.is_closed or log.disk.is_full or log.disk.is_stalled)
@@ -420,6 +418,43 @@ class DiskBudgetManager:
                 logger.error("cannot roll for the disk budget partition=%s reason=%s", log.tp, failure)
             if log.config.is_compact:
                 self._cleaner.request_scan()
+
+    async def _compact(self, log_dir: LogDir, budget: DiskBudget, usage: DirUsage) -> DirUsage:
+        """Remove obsolete records, so that they do not displace other topics. Return the new usage."""
+        partitions = await self._plan_compaction(usage)
+        budget.needs_compaction = bool(partitions)
+        if not partitions or log_dir.disk.is_full:
+            return usage
+        await self._roll(partitions, MIN_ROLL_BYTES)
+        await wait_for_high_watermarks({each: each.log.active_segment.base_offset for each in partitions})
+        # Producers must not wait again for a pass that was too slow for the previous check.
+        started_ns = min([self._clock.monotonic_ns(), *(each.started_ns for each in self._cleaner.active_passes())])
+        self._cleaner.request_scan()
+        is_waiting = True
+        while is_waiting and usage.excess_bytes > 0:
+            await asyncio.sleep(STALL_POLL_INTERVAL_S)
+            is_overdue = budget.is_used_up and self._clock.monotonic_ns() - started_ns > MAX_CLEANING_WAIT_S * 1e9
+            is_interrupted = log_dir.disk.is_full or self._cleaner.is_closing or usage.config != self._config
+            is_waiting = self._cleaner.is_busy and not (is_overdue or is_interrupted)
+            if self._logs.list_deleted_paths(log_dir):  # the replaced segments could fill the volume
+                await self._checkpoints.purge_now(log_dir)
+                usage = await self._update(log_dir, budget, usage)
+        return usage
+
+    async def _plan_compaction(self, usage: DirUsage) -> list[Partition]:
+        """Return the compacted partitions, unless they have few dirty records or no records are at risk."""
+        partitions, dirty_bytes = [], 0
+        async for partition in sliced(usage.partitions if usage.excess_bytes > 0 else ()):
+            log = partition.log
+            if log.config.is_compact and not log.config.is_cache:
+                partitions.append(partition)
+                dirty_offset = self._logs.cleaner_checkpoint(log.tp) or 0
+                dirty_bytes += sum(each.size for each in log.log_segments() if each.base_offset >= dirty_offset)
+        if dirty_bytes < usage.max_bytes * NEGLIGIBLE_FRACTION:
+            return []
+        segments = chain.from_iterable((await self.plan(usage)).values())
+        evictable_bytes = sum(each.size_bytes for each in segments if not each.is_only_copy)
+        return partitions if evictable_bytes < usage.excess_bytes else []
 
     async def _split(self, log_dir: LogDir, budget: DiskBudget, usage: DirUsage, splits: Splits) -> None:
         """Split segments. Producers may exceed the budget meanwhile, and end the splits if the volume runs low."""

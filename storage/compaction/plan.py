@@ -38,7 +38,7 @@ class DirtyRange(NamedTuple):
     exceeds_max_compaction_lag: bool = False  # if so, the log is cleaned regardless of its dirty ratio
     compaction_delay_ms: int = 0  # time beyond max.compaction.lag.ms, or 0
     needs_checkpoint_reset: bool = False  # the checkpoint is out of range; replace it with first_dirty_offset
-    is_space_needed: bool = False  # the disk budget is exhausted, so the log may never reach its dirty ratio
+    is_space_needed: bool = False  # the disk budget cannot wait until the log reaches its dirty ratio
 
     @property
     def ratio(self) -> float:

@@ -48,6 +48,7 @@ class DiskBudget:
         self.step_bytes = 0
         self.is_used_up = True  # producers wait for a check
         self.is_exhausted = False  # the check could free nothing, so producers get an error instead
+        self.needs_compaction = False  # the next step would be a deletion, so the cleaner lowers its dirty ratio
 
     def charge(self, size_bytes: int) -> None:
         """Count a write."""

@@ -12,6 +12,9 @@ from odradek.storage.log.integrity import ensure_trusted
 from odradek.storage.log.state import LogState
 from odradek.storage.log.swap import SegmentSwap
 
+MIN_BUDGET_DIRTY_RATIO = 0.05
+"""Replaces min.cleanable.dirty.ratio before the disk budget deletes records. It limits the cleaner's extra writes."""
+
 
 class LogCompaction:
     """Compaction operations on one log."""
@@ -56,7 +59,8 @@ class LogCompaction:
             "compute the dirty range of", lambda: compute_dirty_range(state, checkpoint, now_ms)
         )
         if (budget := find_disk(state.fs, state.path).budget) is not None:
-            dirty_range = dirty_range._replace(is_space_needed=budget.is_exhausted)
+            is_worthwhile = budget.needs_compaction and dirty_range.ratio > MIN_BUDGET_DIRTY_RATIO
+            dirty_range = dirty_range._replace(is_space_needed=budget.is_exhausted or is_worthwhile)
         # With a damaged or missing transaction index, the cleaner would delete committed records.
         needs_all = state.stats.had_transactions and is_cleanable(dirty_range, state.config)
         if not ensure_trusted(state, [segment for segment in state.segments if needs_all or segment.txn_index.size]):

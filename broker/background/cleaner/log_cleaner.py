@@ -95,7 +95,6 @@ class LogCleaner:
         self._tasks = TaskOwner("cleaner")
         self._last_scan_ms = -1
         self._scan_requested = asyncio.Event()
-        self._is_idle = asyncio.Event()
         self.write_checkpoints = create_checkpoint_job(logs, partitions, executors, CLEANER_CHECKPOINT)
         self.stats = CleanerStats(clock.monotonic_ns())
         self.failure_tracker = CleanerFailureTracker(rng)
@@ -104,6 +103,7 @@ class LogCleaner:
         self._idle_children: list[CleanerWorker] = []  # stopped when there is nothing to clean
         self._waiting_since_ns: dict[TopicPartition, int] = {}  # cleanable logs without a pass, as of the last scan
         self.is_enabled = False
+        self.is_busy = False  # from `request_scan` until no log needs cleaning
         self.is_closing = False
         self.has_last_scan_failed = False
 
@@ -151,14 +151,8 @@ class LogCleaner:
 
     def request_scan(self) -> None:
         """Look for cleanable logs without waiting for log.cleaner.backoff.ms."""
+        self.is_busy = self.is_enabled
         self._scan_requested.set()
-
-    async def clean_now(self) -> None:
-        """Request a scan, and wait until no log needs cleaning. Does nothing if the cleaner is disabled."""
-        if self.is_enabled:
-            self._is_idle.clear()
-            self.request_scan()
-            await self._is_idle.wait()
 
     async def split(self, log: PartitionLog, base_offset: int, segment_bytes: int) -> None:
         """Split a sealed segment into segments of about `segment_bytes`, unless its log cannot be cleaned now."""
@@ -245,7 +239,7 @@ class LogCleaner:
             self._scan_requested.clear()
             await self.try_scan()
             if not self._passes and not self._scan_requested.is_set():
-                self._is_idle.set()
+                self.is_busy = False
 
     async def try_scan(self) -> None:
         """Run a scan, logging unexpected exceptions instead of raising them."""
