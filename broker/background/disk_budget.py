@@ -13,10 +13,11 @@ import asyncio
 import heapq
 import logging
 import os.path
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from itertools import chain, repeat
+from itertools import accumulate, chain, repeat
 from typing import NamedTuple
 
 from odradek.broker.background.checkpoints import CheckpointScheduler
@@ -106,6 +107,7 @@ class EarlyDeletion(NamedTuple):
     size_bytes: int
     timestamp_ms: int
     """The time of the newest of the records."""
+    empties_log: bool = False
 
 
 class DiskBudgetManager:
@@ -281,14 +283,16 @@ class DiskBudgetManager:
             splits: For a preview, the result of `plan_splits`. The segments that it would create are estimated.
 
         Returns:
-            The segments of each log, oldest first. They free too little if the other data is protected.
+            The segments of each log, oldest first. They free too little if the other data is protected or negligible.
 
         Raises:
             StorageFailure: An index could not be read.
         """
         wanted_bytes, min_age_ms = usage.excess_bytes - usage.deleted_bytes, usage.config.min_retention_ms
-        candidates = []
-        async for partition in sliced(usage.partitions if wanted_bytes > 0 else ()):
+        if wanted_bytes <= 0:
+            return {}
+        candidates, spared = [], await _find_negligible(usage)
+        async for partition in sliced(each for each in usage.partitions if each not in spared):
             if splits and partition in splits:
                 segments = reclaim.estimate_reclaimable(partition.log, splits[partition], min_age_ms=min_age_ms)
             else:
@@ -300,6 +304,14 @@ class DiskBudgetManager:
             plan.setdefault(partition, []).append(segment)
             if (wanted_bytes := wanted_bytes - segment.size_bytes) <= 0:
                 break
+        # A large last segment can make the deletions in other logs unnecessary.
+        sizes = {
+            partition: sum(each.size_bytes for each in segments)
+            async for partition, segments in sliced(plan.items())
+            if segments[-1].is_only_copy
+        }
+        for partition in _select_smallest(sizes, -wanted_bytes - usage.max_bytes // BUDGET_STEPS):
+            del plan[partition]
         return plan
 
     async def ensure_fits(self, partition: Partition, destination: LogDir) -> None:
@@ -504,10 +516,25 @@ class DiskBudgetManager:
         start_offset = log.log_start_offset
         deletion = reclaim.detach_reclaimable(log, end_offset=last.end_offset, min_age_ms=config.min_retention_ms)
         if deletion is not None and log.log_start_offset > start_offset:
-            self.on_early_deletion(
-                EarlyDeletion(log.tp, start_offset, log.log_start_offset, deletion.size_bytes, last.timestamp_ms)
-            )
+            early = EarlyDeletion(log.tp, start_offset, log.log_start_offset, deletion.size_bytes, last.timestamp_ms)
+            self.on_early_deletion(early._replace(empties_log=log.log_start_offset == log.log_end_offset))
         return deletion
+
+
+async def _find_negligible(usage: DirUsage) -> set[Partition]:
+    """Return the logs that are too small to be worth deleting. They total at most one step."""
+    sizes = {
+        each: reclaim.estimate_disk_bytes(each.log) - reclaim.LOG_OVERHEAD_BYTES
+        async for each in sliced(usage.partitions)
+        if 0 < each.log.size_bytes < usage.max_bytes * NEGLIGIBLE_FRACTION
+        and reclaim.allows_early_deletion(each.tp.topic, each.log.config)
+    }
+    return _select_smallest(sizes, usage.max_bytes // BUDGET_STEPS)
+
+
+def _select_smallest(sizes: dict[Partition, int], max_total_bytes: int) -> set[Partition]:
+    ordered = sorted(sizes, key=sizes.__getitem__)
+    return set(ordered[: bisect_right(list(accumulate(sizes[each] for each in ordered)), max_total_bytes)])
 
 
 async def _wait_for_consumers(plan: dict[Partition, list[ReclaimableSegment]]) -> None:

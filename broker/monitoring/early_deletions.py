@@ -15,12 +15,14 @@ from odradek.broker.runtime.names import shorten_name
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.env.clock import Clock
+from odradek.storage.types import TopicPartition
 
 LOG_INTERVAL_S = 60
 MAX_LOADING_WAIT_S = 10
 MAX_GROUPS = 100
 """Per topic. Those that have missed the most records are kept."""
 MAX_LOGGED_GROUPS = 10
+MAX_LOGGED_PARTITIONS = 100
 PAUSE_FACTOR = 20
 """The pause after a scan of the groups, as a multiple of its duration. It lasts at most a second."""
 
@@ -38,11 +40,13 @@ class TopicLoss:
     """The age of the newest deleted record."""
     unread_counts: Counter[str] = field(default_factory=Counter)
     """The deleted records that each group had not committed or acknowledged."""
+    emptied_partitions: set[TopicPartition] = field(default_factory=set)
 
     def add(self, deletions: list[EarlyDeletion], unread_counts: Counter[str], now_ms: int) -> None:
         """Count `deletions`, and the `unread_counts` of their records by group."""
         self.size_bytes += sum(each.size_bytes for each in deletions)
         self.record_count += sum(each.end_offset - each.start_offset for each in deletions)
+        self.emptied_partitions.update(each.tp for each in deletions if each.empties_log)
         self.time_ms = now_ms
         self.effective_retention_ms = max(now_ms - max(each.timestamp_ms for each in deletions), 0)
         self.unread_counts = Counter(dict((self.unread_counts + unread_counts).most_common(MAX_GROUPS)))
@@ -119,9 +123,10 @@ class EarlyDeletionReporter:
             is_first = name not in self._unlogged
             if (topic := coordinators.image.topics_by_name.get(name)) is not None:
                 loss = self._losses[topic.topic_id]
-                group_count = len(loss.unread_counts)
+                group_count, emptied_count = len(loss.unread_counts), len(loss.emptied_partitions)
                 loss.add(of_topic, unread_counts[name], now_ms)
                 is_first |= len(loss.unread_counts) > group_count  # a crash must not hide a group's first loss
+                is_first |= len(loss.emptied_partitions) > emptied_count
             self._unlogged.setdefault(name, TopicLoss()).add(of_topic, unread_counts[name], now_ms)
             if is_first:
                 self._log(name)
@@ -146,6 +151,8 @@ class EarlyDeletionReporter:
             loss.effective_retention_ms,
             group_ids if len(group_ids) <= MAX_LOGGED_GROUPS else [*group_ids[:MAX_LOGGED_GROUPS], "..."],
         )
+        if names := [str(tp) for tp in sorted(loss.emptied_partitions)]:
+            logger.warning("disk budget emptied partitions count=%d partitions=%r", len(names), names[:MAX_LOGGED_PARTITIONS])
         if self._timer is None and not self._is_closing:
             self._timer = asyncio.get_running_loop().call_later(LOG_INTERVAL_S, self._log_sums)
 

@@ -46,6 +46,8 @@ class BudgetPreview(NamedTuple):
     max_bytes: int
     is_sufficient: bool
     topics: tuple[LossRow, ...]
+    emptied_partitions: tuple[str, ...]
+    """The partitions that would lose all their records, up to ROWS_PER_PAGE."""
 
 
 class DiskRow(NamedTuple):
@@ -93,11 +95,15 @@ async def _preview(page: PageContext, log_dir: LogDir, budget: re.Match[str]) ->
     manager, now_ms = page.components.disk_budget, page.components.clock.now_ms()
     usage = await _measure(manager, log_dir, budget)
     rows: dict[str, LossRow] = {}
+    emptied = []
     splits = await manager.plan_splits(usage, now_ms)
     plan = sorted((await manager.plan(usage, splits)).items(), key=lambda item: item[1][-1].timestamp_ms)
     async for partition, segments in sliced(plan):
         row, last = rows.get(partition.tp.topic, LossRow(partition.tp.topic)), segments[-1]
         record_count = max(last.end_offset - partition.log.log_start_offset, 0) if last.is_only_copy else 0
+        is_emptied = record_count and last.end_offset >= partition.log.log_end_offset
+        if is_emptied and page.user.is_authorized(TOPIC_DESCRIBE, row.topic):
+            emptied.append(str(partition.tp))
         rows[row.topic] = row._replace(
             size_bytes=row.size_bytes + sum(segment.size_bytes for segment in segments),
             record_count=row.record_count + record_count,
@@ -105,7 +111,8 @@ async def _preview(page: PageContext, log_dir: LogDir, budget: re.Match[str]) ->
         )
     freed_bytes = usage.deleted_bytes + sum(row.size_bytes for row in rows.values())
     visible = [row async for row in sliced(rows.values()) if page.user.is_authorized(TOPIC_DESCRIBE, row.topic)]
-    return BudgetPreview(usage.max_bytes, usage.spare_bytes + freed_bytes > 0, _select_largest(visible))
+    is_sufficient = usage.spare_bytes + freed_bytes > 0
+    return BudgetPreview(usage.max_bytes, is_sufficient, _select_largest(visible), tuple(emptied[-ROWS_PER_PAGE:]))
 
 
 async def _read_losses(page: PageContext) -> tuple[LossRow, ...]:
