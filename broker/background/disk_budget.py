@@ -108,6 +108,7 @@ class EarlyDeletion(NamedTuple):
     timestamp_ms: int
     """The time of the newest of the records."""
     empties_log: bool = False
+    """Whether the partition has no records left."""
 
 
 class DiskBudgetManager:
@@ -157,7 +158,7 @@ class DiskBudgetManager:
     async def start(self, scheduler: Scheduler) -> None:
         """Start one job per directory, which is idle until a check is requested. Raises like `validate_percent`."""
         self._configured_ms = self._clock.now_ms()  # a loaded segment counts as created when it was loaded
-        if self._static_config.max_percent > 0 or self._config.max_percent > 0:
+        if self._static_config.max_percent > 0 or self._config.max_percent > 0:  # a percentage depends on all volumes
             await asyncio.gather(*map(self._dir_monitor.check, self._logs.dirs))
         if self._static_config.max_percent > 0:
             # A dynamic message.max.bytes must not prevent startup, because only a running broker can change it.
@@ -416,41 +417,56 @@ class DiskBudgetManager:
         min_bytes = 2 * usage.max_bytes // BUDGET_STEPS // max(len(partitions), 4)
         await self._roll(partitions, min_bytes)
 
-    async def _roll(self, partitions: list[Partition], min_bytes: int) -> None:
+    async def _roll(self, partitions: list[Partition], min_bytes: int) -> int:
+        """Roll the active segments that have at least `min_bytes`, and return their total size."""
+        total_bytes, compacted = 0, {}
         async for partition in sliced(partitions):
             log = partition.log
             is_writable = partition.failure is None and not (log.is_closed or log.disk.is_full or log.disk.is_stalled)
-            if not is_writable or log.active_segment.size < min_bytes:
+            if not is_writable or (size_bytes := log.active_segment.size) < min_bytes:
                 continue
             try:
                 log.roll()
+                total_bytes += size_bytes
             except StorageFailure as failure:
                 self._partitions.handle_storage_failure(failure)
             except StorageError as failure:  # the log is corrupt, or its config prevents a roll
                 logger.error("cannot roll for the disk budget partition=%s reason=%s", log.tp, failure)
             if log.config.is_compact:
-                self._cleaner.request_scan()
+                compacted[partition] = log.log_end_offset
+        if compacted:
+            await wait_for_high_watermarks(compacted)  # the cleaner skips a segment that awaits its sync
+            self._cleaner.request_scan()
+        return total_bytes
 
     async def _compact(self, log_dir: LogDir, budget: DiskBudget, usage: DirUsage) -> DirUsage:
-        """Remove obsolete records, so that they do not displace other topics. Return the new usage."""
-        partitions = await self._plan_compaction(usage)
+        """Remove obsolete records, so that they do not displace other topics. Return the new usage.
+
+        This waits until the excess is gone or the cleaner has finished. Producers wait at most MAX_CLEANING_WAIT_S.
+        """
+        config = usage.config
+        partitions = [] if log_dir.disk.is_full else await self._plan_compaction(usage)
         budget.needs_compaction = bool(partitions)
-        if not partitions or log_dir.disk.is_full:
+        if not partitions:
             return usage
         await self._roll(partitions, MIN_ROLL_BYTES)
-        await wait_for_high_watermarks({each: each.log.active_segment.base_offset for each in partitions})
-        # Producers must not wait again for a pass that was too slow for the previous check.
-        started_ns = min([self._clock.monotonic_ns(), *(each.started_ns for each in self._cleaner.active_passes())])
         self._cleaner.request_scan()
-        is_waiting = True
-        while is_waiting and usage.excess_bytes > 0:
+        blocked_since_ns = self._clock.monotonic_ns()
+        while usage.excess_bytes > 0:
             await asyncio.sleep(STALL_POLL_INTERVAL_S)
-            is_overdue = budget.is_used_up and self._clock.monotonic_ns() - started_ns > MAX_CLEANING_WAIT_S * 1e9
-            is_interrupted = log_dir.disk.is_full or self._cleaner.is_closing or usage.config != self._config
-            is_waiting = self._cleaner.is_busy and not (is_overdue or is_interrupted)
-            if self._logs.list_deleted_paths(log_dir):  # the replaced segments could fill the volume
-                await self._checkpoints.purge_now(log_dir)
+            now_ns, is_idle = self._clock.monotonic_ns(), not self._cleaner.is_busy
+            blocked_since_ns = blocked_since_ns if budget.is_used_up else now_ns
+            # Producers must not wait again for a pass that was too slow for the previous check.
+            since_ns = min([blocked_since_ns, *(each.started_ns for each in self._cleaner.active_passes())])
+            is_overdue = budget.is_used_up and now_ns - since_ns > MAX_CLEANING_WAIT_S * 1e9
+            must_stop = is_overdue or log_dir.disk.is_full or self._cleaner.is_closing or config != self._config
+            if is_idle or must_stop or self._logs.list_deleted_paths(log_dir):
+                await self._checkpoints.purge_now(log_dir)  # the replaced segments could fill the volume
                 usage = await self._update(log_dir, budget, usage)
+            # Producers continue meanwhile, and their records may account for the remaining excess.
+            rolled_bytes = await self._roll(partitions, MIN_ROLL_BYTES if is_idle else budget.step_bytes)
+            if must_stop or (is_idle and rolled_bytes < usage.excess_bytes):
+                break
         return usage
 
     async def _plan_compaction(self, usage: DirUsage) -> list[Partition]:

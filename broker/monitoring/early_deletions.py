@@ -152,7 +152,9 @@ class EarlyDeletionReporter:
             group_ids if len(group_ids) <= MAX_LOGGED_GROUPS else [*group_ids[:MAX_LOGGED_GROUPS], "..."],
         )
         if names := [str(tp) for tp in sorted(loss.emptied_partitions)]:
-            logger.warning("disk budget emptied partitions count=%d partitions=%r", len(names), names[:MAX_LOGGED_PARTITIONS])
+            logger.warning(
+                "disk budget emptied partitions count=%d partitions=%r", len(names), names[:MAX_LOGGED_PARTITIONS]
+            )
         if self._timer is None and not self._is_closing:
             self._timer = asyncio.get_running_loop().call_later(LOG_INTERVAL_S, self._log_sums)
 

@@ -95,6 +95,7 @@ class LogCleaner:
         self._tasks = TaskOwner("cleaner")
         self._last_scan_ms = -1
         self._scan_requested = asyncio.Event()
+        self._must_rescan = False  # the disk budget waits for a log whose segments are still being verified
         self.write_checkpoints = create_checkpoint_job(logs, partitions, executors, CLEANER_CHECKPOINT)
         self.stats = CleanerStats(clock.monotonic_ns())
         self.failure_tracker = CleanerFailureTracker(rng)
@@ -238,6 +239,10 @@ class LogCleaner:
                     await self._scan_requested.wait()
             self._scan_requested.clear()
             await self.try_scan()
+            if self._must_rescan:
+                self._must_rescan = False
+                await asyncio.sleep(MIN_BACKOFF_MS / 1000)
+                self._scan_requested.set()
             if not self._passes and not self._scan_requested.is_set():
                 self.is_busy = False
 
@@ -340,6 +345,7 @@ class LogCleaner:
         try:
             return log.compaction.compute_dirty_range(self._logs.cleaner_checkpoint(log.tp), now_ms)
         except CheckPending:
+            self._must_rescan |= log.disk.budget is not None and log.disk.budget.needs_compaction
             return None
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
