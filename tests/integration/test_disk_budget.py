@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -56,10 +57,15 @@ def write_with_retries(client: RawClient, topic: str, size_mib: int) -> None:
         eventually(lambda: client.produce(topic, build_batch()).error_code == 0, timeout_s=60)
 
 
-def fill(client: RawClient, topic: str) -> Struct:
+def fill(client: RawClient, topic: str, age_ms: int = 0) -> Struct:
     """Append until the broker rejects a batch, and return that response."""
-    results = (client.produce(topic, build_batch()) for _ in range(40 * RECORDS_PER_MIB))
-    return next(result for result in results if result.error_code)
+
+    def try_append() -> Struct | None:
+        result = client.produce(topic, build_batch(age_ms))
+        return result if result.error_code else None
+
+    results = (try_append() for _ in range(40 * RECORDS_PER_MIB))
+    return next(filter(None, results), None) or eventually(try_append)  # a split lets producers exceed the budget
 
 
 def set_broker_config(client: RawClient, name: str, value: int) -> Struct:
@@ -83,7 +89,7 @@ def test_deletes_the_oldest_records_of_all_topics(broker: BrokerProcess, client:
     (broker.data_directory / "backup.tar").write_bytes(bytes(BUDGET_BYTES))  # does not count
     for topic in ("quiet", "future", "busy"):
         client.create_topic(topic, preallocate=preallocate)
-    client.append("quiet", build_batch())
+    write(client, "quiet", 1)
     write(client, "future", 8, age_ms=-HOUR_MS // 2)
     for _ in range(64):
         write(client, "busy", 1)
@@ -182,13 +188,87 @@ def test_new_budget_removes_a_larger_journal(broker_factory: BrokerFactory) -> N
         assert client.start_offset("t") == 0
 
 
-def test_keeps_records_younger_than_the_minimum(client: RawClient) -> None:
-    assert set_broker_config(client, "min.retention.ms", HOUR_MS).error_code == 0
-    client.create_topic("old")
-    client.create_topic("young")
-    write(client, "old", 8, age_ms=2 * HOUR_MS)
-    assert fill(client, "young").error_code == KAFKA_STORAGE_ERROR
-    assert (get_retained_mib(client, "old"), client.start_offset("young")) == (0, 0)
+@pytest.mark.parametrize("situation", ["running", "restarted", "budget set later", "split"])
+def test_minimum_retention_counts_from_arrival(broker_factory: BrokerFactory, situation: str) -> None:
+    has_budget = situation in ("running", "restarted")
+    broker = broker_factory((BUDGET if has_budget else {}) | {"odradek.log.dir.min.retention.ms": str(HOUR_MS)})
+    with broker.connect() as client:
+        client.create_topic("replayed")
+        for number in reversed(range(20 if has_budget else 34)):
+            write(client, "replayed", 1, age_ms=(number if situation == "split" else 2) * HOUR_MS)
+    if situation == "restarted":
+        broker.restart()
+    with broker.connect() as client:
+        assert set_broker_config(client, "max.bytes", BUDGET_BYTES).error_code == 0
+        assert fill(client, "replayed", age_ms=2 * HOUR_MS).error_code == KAFKA_STORAGE_ERROR
+        assert client.start_offset("replayed") == 0
+
+
+@pytest.mark.parametrize("timestamps", ["future", "spread over a large segment"])
+def test_deletes_only_records_that_arrived_before_the_minimum_retention(
+    broker_factory: BrokerFactory, timestamps: str
+) -> None:
+    broker = broker_factory({"odradek.log.dir.min.retention.ms": str(HOUR_MS)})
+    with broker.connect() as client:
+        client.create_topic("old")
+        client.create_topic("young")
+        for age_hours in reversed(range(8)):
+            write(client, "old", 1, age_ms=-HOUR_MS // 2 if timestamps == "future" else 2 * age_hours * HOUR_MS)
+    broker.stop()
+    for path in (broker.data_directory / "old-0").glob("*.log" if timestamps == "future" else "partition.metadata"):
+        os.utime(path, (time.time() - 86_400,) * 2)
+    broker.start()
+    with broker.connect() as client:
+        assert set_broker_config(client, "max.bytes", BUDGET_BYTES).error_code == 0
+        assert fill(client, "young").error_code == KAFKA_STORAGE_ERROR
+        assert (get_retained_mib(client, "old"), client.start_offset("young")) == (
+            0 if timestamps == "future" else 1,
+            0,
+        )
+
+
+@pytest.mark.parametrize(("topic_count", "dirty_ratio"), [(1, "0.5"), (16, "0.99")])
+def test_compacts_before_it_deletes_records(
+    broker: BrokerProcess, client: RawClient, topic_count: int, dirty_ratio: str
+) -> None:
+    client.create_topic("orders")
+    write(client, "orders", 4)
+    topics = [f"changelog{number}" for number in range(topic_count)]
+    for topic in topics:
+        client.create_topic(topic, cleanup_policy="compact", min_cleanable_dirty_ratio=dirty_ratio)
+    for topic in 3 * topics:
+        write(client, topic, 16 // topic_count)
+    assert client.start_offset("orders") == 0
+
+
+def test_compacts_transactional_records_from_before_a_restart(broker_factory: BrokerFactory) -> None:
+    broker = broker_factory({"log.segment.bytes": str(2 * MIB)})
+    with broker.connect() as client:
+        client.create_topic("orders")
+        client.create_topic("changelog", cleanup_policy="compact", min_cleanable_dirty_ratio="1")
+        producer = Producer({"bootstrap.servers": broker.bootstrap, "transactional.id": "id"})
+        producer.init_transactions(30)
+        producer.begin_transaction()
+        producer.produce("changelog", b"aborted", b"key")
+        assert producer.flush(30) == 0
+        producer.abort_transaction(30)
+        write(client, "orders", 4)
+        for _ in range(8):
+            write(client, "changelog", 4)
+    broker.properties |= BUDGET
+    broker.restart()
+    with broker.connect() as client:
+        write(client, "orders", 1)
+        assert client.start_offset("orders") == 0
+
+
+def test_deletes_in_time_if_compaction_frees_nothing(broker: BrokerProcess, client: RawClient) -> None:
+    client.create_topic("events")
+    client.create_topic("changelog", cleanup_policy="compact")
+    write(client, "events", 20)
+    write(client, "changelog", 16)
+    assert 6 < get_retained_mib(client, "events") < 14
+    eventually(lambda: measure_allocated_bytes(broker.data_directory) <= BUDGET_BYTES)
 
 
 def test_compacts_a_log_that_cannot_reach_its_dirty_ratio(client: RawClient) -> None:
@@ -209,11 +289,11 @@ def test_back_dated_records_count_from_their_arrival(client: RawClient) -> None:
 def test_consumers_get_time_to_fetch_before_a_log_is_emptied(client: RawClient) -> None:
     client.create_topic("unlimited", retention_ms="-1")
     client.create_topic("displaced")
-    write(client, "unlimited", 28)
+    write(client, "unlimited", 27)
     started_s = time.monotonic()
-    client.append("displaced", build_batch())
+    write(client, "displaced", 1)
     fill(client, "unlimited")
-    eventually(lambda: client.start_offset("displaced") == 1)
+    eventually(lambda: get_retained_mib(client, "displaced") == 0)
     assert time.monotonic() - started_s > 1.9  # a lower bound, which a slow machine cannot break
 
 

@@ -34,6 +34,8 @@ from tests.support.runner.sweeps import sized
 VOLUME_MIB, INODES = 256, 16_384
 RECORDS_PER_MIB = 32
 KEY_COUNT = 4 * RECORDS_PER_MIB
+IDLE_COUNT = 3 * RECORDS_PER_MIB
+"""Too much for the budget to spare."""
 MAX_PERCENT = "odradek.log.dir.max.percent"
 DEFAULT_DELAYS = {"log.initial.task.delay.ms": "30000"}
 TIMEOUT_S = 120
@@ -134,7 +136,7 @@ def check_logs(broker: BrokerProcess, writer: Writer) -> None:
         else:
             assert found == list(range(0 if topic == "unlimited" else count - len(found), count)), (topic, index)
     assert all(offsets["busy", index] for index in range(4))
-    assert offsets["idle", 0] == [RECORDS_PER_MIB]
+    assert offsets["idle", 0] == [IDLE_COUNT]
     assert sum(map(len, offsets.values())) > VOLUME_MIB * RECORDS_PER_MIB, "half of both volumes holds records"
     with broker.connect() as client:
         assert fetch_committed(client, "group", "unlimited")[0] == 7
@@ -168,7 +170,7 @@ def test_the_budget_holds_across_kills_and_moves(
     with never_full(broker, volume, second_volume):
         writer.write("unlimited", count=7)  # recovery moves a committed offset back to the log end
         writer.flush()
-        writer.write("idle")
+        writer.write("idle", count=IDLE_COUNT)
         for _ in range(2):
             write_a_quarter()
             broker.kill()  # with requests in flight
@@ -223,7 +225,59 @@ def test_retention_bytes_protects_the_volume(
         broker.stop()
 
 
-def test_nothing_is_deleted_when_another_program_fills_the_volume(
+@pytest.mark.parametrize("dir_count", [1, 3])
+def test_writes_continue_when_other_files_use_part_of_the_volume(
+    volume: LoopDisk, broker_factory: BrokerFactory, dir_count: int
+) -> None:
+    volume.fill(leave_bytes=volume.free_bytes() * 7 // 10)
+    available_bytes, paths = volume.free_bytes(), [volume.path / f"logs{index}" for index in range(dir_count)]
+    broker = broker_factory(log_dirs(*paths) | DEFAULT_DELAYS | {MAX_PERCENT: "80"})
+    with broker.connect() as client:
+        create_in(client, "busy", *paths)
+    writer = Writer(broker)
+    with never_full(broker, volume):
+        for number in range(VOLUME_MIB):
+            writer.write("busy", number % dir_count)
+        writer.flush()
+    assert volume.free_bytes() < available_bytes // 2
+
+
+def test_budget_follows_other_files_that_grow_and_shrink(volume: LoopDisk, broker_factory: BrokerFactory) -> None:
+    broker = broker_factory(log_dirs(volume.path / "logs") | DEFAULT_DELAYS | {MAX_PERCENT: "80"})
+    writer = Writer(broker)
+    writer.write("events", count=150 * RECORDS_PER_MIB)
+    writer.flush()
+    with broker.connect() as client:
+        assert client.start_offset("events") == 0
+        volume.fill(leave_bytes=2 * MIB)
+        eventually(lambda: volume.free_bytes() > 30 * MIB, timeout_s=TIMEOUT_S, what="a deletion without an append")
+        writer.write("events")
+        writer.flush()
+        volume.free()
+        writer.write("events", count=60 * RECORDS_PER_MIB)
+        writer.flush()
+        assert client.end_offset("events") - client.start_offset("events") > 130 * RECORDS_PER_MIB
+
+
+def test_new_budget_names_the_partition_that_it_empties_and_spares_a_tiny_topic(
+    volume: LoopDisk, broker_factory: BrokerFactory
+) -> None:
+    """The volume has no space to split a segment."""
+    broker = broker_factory(log_dirs(volume.path / "logs") | {"num.partitions": "3"})
+    writer = Writer(broker)
+    writer.write("tiny", count=3)
+    for index in range(3):
+        writer.flush()
+        writer.write("large", index, 60 * RECORDS_PER_MIB)
+    writer.flush()
+    assert "lose all their records: large-0." in broker.http_get("/disks?budget=80%25")
+    with broker.connect() as client:
+        assert not incremental_alter_configs(client, "", [(MAX_PERCENT, SET, "80")], resource_type=BROKER).error_code
+    eventually(lambda: "emptied partitions count=1 partitions=['large-0']" in broker.log_text(), timeout_s=TIMEOUT_S)
+    assert set(read_offsets(broker, writer)) == {("tiny", 0), ("large", 1), ("large", 2)}
+
+
+def test_a_small_log_is_kept_when_another_program_fills_the_volume(
     disk: LoopDisk, broker_factory: BrokerFactory
 ) -> None:
     broker = broker_factory(log_dirs(disk.path / "logs") | {MAX_PERCENT: "90"})

@@ -48,6 +48,7 @@ class Harness:
             disk_space={self.log_dir: self.space},
             get_capacity_bytes=lambda space: space.total_bytes,
         )
+        self.cleaner = create_autospec(LogCleaner, instance=True, is_enabled=True, is_closing=False, is_busy=False)
         self.budget = DiskBudgetManager(
             fs=host.fs,
             clock=host.clock,
@@ -58,7 +59,7 @@ class Harness:
             checkpoints=checkpoints,
             retention=self.retention,
             config=CONFIG,
-            cleaner=create_autospec(LogCleaner, instance=True, is_enabled=True, is_closing=False),
+            cleaner=self.cleaner,
         )
 
     def create(self, topic: str, size_mb: int, segment_bytes: int = MIB) -> Partition:
@@ -116,10 +117,50 @@ async def test_large_dynamic_message_size_prevents_neither_startup_nor_deletion(
     assert partition.log.log_start_offset > 0 and not harness.log_dir.disk.is_out_of_space
 
 
-async def test_budget_grows_with_its_volume_but_does_not_shrink_with_a_shared_pool(harness: Harness) -> None:
-    for size_mib, expected_mib in [(100, 100), (40, 100), (200, 200)]:
-        harness.space = DiskSpace(size_mib * MIB, 0)
-        assert (await harness.budget.measure(harness.log_dir)).max_bytes == expected_mib * MIB
+async def test_percentage_follows_the_usable_space_down_to_half_of_the_volume(harness: Harness) -> None:
+    used_bytes = reclaim.estimate_disk_bytes(harness.create("t", 10).log)
+    other_files, shared_pool, resized = [(200, 200), (200, 140), (200, 20), (200, 180)], (40, 40), (400, 400)
+    budgets_mib = []
+    for total_mib, available_mib in [*other_files, shared_pool, resized]:
+        harness.space = DiskSpace(total_mib * MIB, available_mib * MIB - used_bytes)
+        budgets_mib.append((await harness.budget.measure(harness.log_dir, max_percent=80)).max_bytes / MIB)
+    assert budgets_mib == [160, 112, 80, 144, 80, 320]
+
+
+async def test_space_that_is_freed_late_causes_no_further_deletion(harness: Harness) -> None:
+    partition = harness.create("t", 60)
+    harness.space = DiskSpace(total_bytes=80 * MIB, usable_bytes=0)
+    await harness.start()
+    assert 0 < partition.log.log_start_offset < 12
+
+
+@pytest.mark.parametrize(("count", "deleted_counts"), [(4, range(1)), (20, range(13, 16))], ids=["few", "many"])
+async def test_tiny_logs_are_spared_unless_their_sum_matters(
+    harness: Harness, count: int, deleted_counts: range
+) -> None:
+    tiny = [harness.create(f"tiny{number}", 0) for number in range(count)]
+    for partition in tiny:
+        partition.append(build_batch([(b"k", bytes(250_000))], timestamp=harness.host.clock.wall_ms))
+    large = harness.create("large", 34)
+    plan = await harness.budget.plan(await harness.budget.measure(harness.log_dir))
+    assert large in plan and len(plan) - 1 in deleted_counts
+
+
+async def test_older_log_is_spared_if_a_large_segment_frees_enough(harness: Harness) -> None:
+    harness.create("oldest", 2)
+    large = [harness.create(f"large{number}", 16, segment_bytes=100 * MIB) for number in range(2)]
+    assert list(await harness.budget.plan(await harness.budget.measure(harness.log_dir))) == large[:1]
+
+
+async def test_records_are_deleted_if_the_cleaner_is_too_slow(harness: Harness) -> None:
+    events, changelog = harness.create("events", 20), harness.create("changelog", 14)
+    harness.host.configure("changelog", replace(changelog.log.config, cleanup_policy=("compact",)))
+    harness.cleaner.is_busy = True
+    harness.cleaner.active_passes.return_value = [
+        SimpleNamespace(started_ns=harness.host.clock.monotonic_ns() - 10**11)
+    ]
+    await harness.start()
+    assert events.log.log_start_offset > 0 and not harness.log_dir.disk.is_out_of_space
 
 
 async def test_running_check_deletes_nothing_after_the_budget_is_removed(
@@ -128,9 +169,9 @@ async def test_running_check_deletes_nothing_after_the_budget_is_removed(
     partition, measure, is_done = harness.create("t", 34), harness.budget.measure, asyncio.Event()
     delete = harness.retention.delete_old_segments
 
-    async def disable_and_measure(log_dir: LogDir) -> Any:
+    async def disable_and_measure(log_dir: LogDir, max_bytes: int) -> Any:
         harness.budget.reconfigure(DiskBudgetConfig())
-        return await measure(log_dir)
+        return await measure(log_dir, max_bytes)
 
     async def delete_and_notify(partition: Partition, detach: Any = None) -> int:
         count = await delete(partition, detach)
