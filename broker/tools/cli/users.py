@@ -125,12 +125,11 @@ def _build_acls(options: Namespace) -> AclsByResource:
 
 def _describe_acls(user_acls: AclsByResource) -> list[str]:
     """Return a line for each resource, such as `topic orders*: Write, Describe`."""
-    names = {operation: name for name, operation in acls.OPERATIONS.items()}
     lines = []
     for (resource_type, name, pattern_type), entries in sorted(user_acls.items()):
         operations = ", ".join(
             ("deny " if entry.permission_type == AclPermissionType.DENY else "")
-            + names[entry.operation]
+            + entry.operation.name.title().replace("_", "")
             + ("" if entry.host == WILDCARD else f" from {entry.host}")
             for entry in sorted(entries)
         )

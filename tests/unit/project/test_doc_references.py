@@ -42,7 +42,7 @@ FOREIGN_NAME = re.compile(
     | \w+.storage.topic | value.converter.schemas.enable
     # Values of the Helm chart, names in PostgreSQL, other programs, and file names
     | cluster.cache.size | odradek.wal | odradek_test_ | kafka_exporter | kafka_2
-    | .+\.(json|md|properties|py|ya?ml) | kafka_cleanshutdown
+    | .+\.(conf|json|md|pem|properties|py|ya?ml) | broker.example.org | kafka_cleanshutdown
     """,
     re.VERBOSE,
 )
