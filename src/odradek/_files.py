@@ -4,35 +4,36 @@ from __future__ import annotations
 
 import os
 import tempfile
-from contextlib import suppress
 from pathlib import Path
 
 from odradek import _platform
 
 
-def write_file(path: Path, text: str, mode: int = 0o600) -> Path:
-    """Create or replace a file atomically and durably, and return its path.
+def write_file(path: Path, text: str, mode: int = 0o600, *, owner: os.stat_result | None = None) -> Path:
+    """Create or replace a file atomically and durably, and return its path. A symbolic link is replaced, not followed.
 
-    A symbolic link is replaced, not followed. If root writes the file, it keeps its previous owner, and a new file
-    gets the owner of its directory. A file that is written with `sudo` therefore stays readable for its user.
+    Args:
+        owner: If this process is root, the file gets the user and group of this other file.
+
+    Raises:
+        OSError: Its `filename` is `path`.
     """
-    descriptor, temporary_path = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
-        with open(descriptor, "w", encoding="utf-8") as file:
-            directory = path.parent.stat()
-            if os.geteuid() == 0 and not directory.st_mode & 0o002:  # in /tmp, any user could have planted a file
-                owner = path.lstat() if os.path.lexists(path) else directory
-                with suppress(PermissionError):
+        descriptor, temporary_path = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+        try:
+            with open(descriptor, "w", encoding="utf-8") as file:
+                os.fchmod(descriptor, mode)
+                if owner is not None and os.geteuid() == 0:
                     os.fchown(descriptor, owner.st_uid, owner.st_gid)
-            os.fchmod(descriptor, mode)
-            file.write(text)
-            file.flush()
-            _platform.fsync(descriptor)
-        os.replace(temporary_path, path)
-    except BaseException:
-        Path(temporary_path).unlink(missing_ok=True)
-        raise
-    sync_directory(path.parent)
+                file.write(text)
+                file.flush()
+                _platform.fsync(descriptor)
+            os.replace(temporary_path, path)
+        finally:
+            Path(temporary_path).unlink(missing_ok=True)
+        sync_directory(path.parent)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(path)) from None
     return path
 
 

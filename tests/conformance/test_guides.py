@@ -33,11 +33,12 @@ def terminal(tmp_path: Path) -> Terminal:
 
 
 def test_secure_a_broker_that_has_data_and_regain_access(terminal: Terminal, tmp_path: Path):
-    create_users, start_open, set_password = code_blocks("how-to/secure")
-    with terminal.serving("odradek serve --override log.dirs=old"):
+    move_data, create_users, start_open, set_password = code_blocks("how-to/secure")
+    with terminal.serving("odradek serve --override log.dirs=/var/lib/old-logs"):
         terminal.run(PRODUCE_ORDERS)
     terminal.install()
-    terminal.run("rm -r data", "mv old data")
+    terminal.run(move_data)
+    assert (tmp_path / "data").stat().st_mode & 0o077 == 0
     for repair in (create_users, set_password):
         with terminal.serving(start_open):
             terminal.run(repair)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import glob
 import io
 import os
 import stat
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, cast
@@ -20,6 +22,7 @@ from odradek.broker.tools.inventory import Progress
 from odradek.storage.env.posix import PosixFileSystem
 
 TIMEOUT_S = 120.0
+ABANDONED_AFTER_S = 5 * TIMEOUT_S
 MAX_ERROR_BYTES = 4096
 MAX_UNSYNCED_BYTES = 8 * 1024 * 1024
 OVERHEAD_BYTES_PER_PARTITION = 4096
@@ -137,6 +140,8 @@ def verify_archive(reader: ArchiveReader, progress: Progress, label: str) -> Non
 @contextmanager
 def open_output(path: str) -> Iterator[BinaryIO]:
     """Yield a file that durably replaces `path` if the block succeeds. "-", a pipe or a device is written directly."""
+    if os.path.islink(path) and os.lstat(path).st_uid not in (0, os.geteuid()):
+        raise BackupError(f"{path} is a symbolic link that another user has created")
     if path == "-" or (os.path.exists(path) and not os.path.isfile(path)):
         with open(sys.stdout.fileno() if path == "-" else path, "wb", closefd=path != "-") as file:
             if file.isatty():
@@ -150,6 +155,10 @@ def open_output(path: str) -> Iterator[BinaryIO]:
                 _platform.fsync(file.fileno())
         return
     directory, name = os.path.split(os.path.realpath(path))
+    for partial in glob.glob(glob.escape(os.path.join(directory, name)) + ".????????.partial"):
+        with suppress(OSError):
+            if time.time() - os.stat(partial).st_mtime > ABANDONED_AFTER_S:  # its process was killed
+                os.unlink(partial)
     descriptor, temporary_path = tempfile.mkstemp(prefix=f"{name}.", suffix=".partial", dir=directory)  # mode 0600
     try:
         with open(descriptor, "wb") as file:

@@ -116,7 +116,8 @@ def open_client(
                 _wait_for_broker(client)
             yield client
     except ClientError as error:
-        raise CommandError(error.message) from error
+        needs_file = "check security.protocol" in error.message and "security.protocol" not in properties
+        raise CommandError(error.message + ("; see --command-config" if needs_file else "")) from error
 
 
 def add_http_options(parser: CommandParser) -> None:

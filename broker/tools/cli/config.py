@@ -27,7 +27,8 @@ def run(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     resolver = resolve_broker_config(options)
     defaults = None if options.all else validate_static_config({}).resolver
-    sys.stdout.write(render_effective(resolver, defaults) or "# Every key has its default value; --all prints them.\n")
+    source = options.properties or "No properties file was given, and the environment"
+    sys.stdout.write(render_effective(resolver, defaults) or f"# {source} changes no default; --all prints them.\n")
     sys.stdout.flush()  # so that an error is the last line
     try:
         require_configured_extras(resolver)

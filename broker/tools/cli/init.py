@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from odradek._extras import require_extras
+from odradek._files import write_file
 from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_mutually_exclusive, has_option, option_dest
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 DEFAULT_USER = "odradek"
 DEFAULT_PORT, DEFAULT_HTTP_PORT = 9092, 9404
 RENEWAL_DAYS = 90
+INSTALLED_UNIT = Path("/etc/systemd/system/odradek.service")
 CREATION_OPTIONS = ("port", "http-port", "user", "backup-dir", "disk-budget", "strict-retention", "ca")
 
 
@@ -86,7 +88,7 @@ def _build_parser() -> CommandParser:
         "--backup-dir",
         type=_parse_path,
         metavar="DIR",
-        help="an existing directory for the daily backup, preferably on another disk (default: DIR/backups)",
+        help="a directory that the user can write to, preferably on another disk (default: DIR/backups)",
     )
     add(
         "--disk-budget",
@@ -158,6 +160,8 @@ def _create(options: Namespace) -> None:
     from odradek.broker.tools.installation import certificates
     from odradek.broker.tools.installation.layout import Installation
 
+    if options.backup_dir and (options.directory / "data").is_relative_to(options.backup_dir):
+        raise CommandError("--backup-dir must not contain the data, because the broker is denied access to it")
     if options.certificate is None:
         certificate = certificates.issue_certificate(options.host)
     else:
@@ -238,6 +242,9 @@ def _check_installation(installation: Installation) -> Iterator[str]:
         yield f"the user {user.pw_name} cannot enter {installation.directory} or one of its parent directories"
     elif not succeeds("test", "-w", f"{installation.backup_dir}/."):
         yield f"backups will fail until you run: sudo install -d -m 700 -o {user.pw_name} {installation.backup_dir}"
+    with suppress(OSError):
+        if f" {installation.directory}/" not in INSTALLED_UNIT.read_text(errors="replace"):
+            yield f"{INSTALLED_UNIT} serves another directory; to keep that service, rename the new units first"
     if is_loopback(host):
         yield f"only clients on this machine can connect to {host}"
     try:
@@ -251,6 +258,8 @@ def _renew(options: Namespace) -> None:
     from odradek.broker.tools.installation.layout import CA_FILE
 
     keystore, ca_file = options.directory / certificates.KEYSTORE_FILE, options.directory / CA_FILE
+    if any(path.is_symlink() for path in (keystore, options.directory / certificates.AUTHORITY_FILE)):
+        raise CommandError(f"the keys in {keystore.parent} must not be symbolic links")
     current = certificates.load_identity(keystore)
     if options.certificate is not None:
         identity = certificates.load_identity(options.certificate, options.key or options.certificate)
@@ -268,7 +277,7 @@ def _renew(options: Namespace) -> None:
         identity = authority.issue_server(current.certificate.subject, hosts=hosts)
     else:
         return print_lines([f"Kept the certificate, which is valid until {_format_expiry(current)}."])
-    identity.write_keystore(keystore)
+    write_file(keystore, identity.key_pem() + identity.certificate_pem, owner=keystore.lstat())
     print_lines([f"The new certificate is valid until {_format_expiry(identity)}. The broker loads it in 10 seconds."])
 
 

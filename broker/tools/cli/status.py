@@ -37,6 +37,12 @@ MAX_BACKUP_AGE_S = 2 * 86_400
 MAX_PROBLEMS = 5
 TOPICS_PER_REQUEST = 1000
 CERTIFICATE_PROBLEMS = ("certificate_expired", "certificate_expiring")
+NEXT_STEPS = {
+    "backed up": "See the guide “Back up and restore”. If you use the timer, read `sudo journalctl -u odradek-backup`.",
+    "certificate": "Renew it with `odradek init DIR --renew`, or replace the keystore. No restart is needed.",
+    "compiled": "Install Odradek again with a C compiler and the Python headers.",
+    "secured": "See the guide “Run in production”.",
+}
 DISK_PROBLEMS = ("log_dir_offline", "disk_stalled", "disk_full", "low_disk", "disk_fills_soon")
 
 
@@ -49,7 +55,7 @@ class Level(IntEnum):
 
 
 class Check(NamedTuple):
-    """One line of the report. `next_step` is empty unless it is a problem from the console."""
+    """One line of the report."""
 
     name: str
     level: Level
@@ -78,7 +84,7 @@ def run(arguments: Sequence[str]) -> int:
             report = _Report(client, client.fetch_metadata(), options, properties)
             checks = report.run_checks()
     except CommandError as error:
-        checks = [Check("reachable", Level.ERROR, error.message)]
+        checks = [Check("connection", Level.ERROR, error.message)]
     verdict = max(check.level for check in checks)
     if options.json:
         rows = [
@@ -136,12 +142,14 @@ class _Report:
             ("disk", self._check_disks),
         ):
             try:
-                checks.append(Check(name, *check()))
+                level, detail = check()
+                checks.append(Check(name, level, detail, NEXT_STEPS.get(name, "") if level else ""))
             except ClientError as error:
                 checks.append(Check(name, Level.WARNING, f"Unknown: {error.message}"))
         for issue in self._overview["broker"]["health"]["issues"]:
             next_step = f"{issue['next_step']} {issue['command']}".strip()
-            checks.append(Check("problem", Level[issue["level"].upper()], issue["message"], next_step))
+            if issue["kind"] not in CERTIFICATE_PROBLEMS:
+                checks.append(Check("problem", Level[issue["level"].upper()], issue["message"], next_step))
         return checks
 
     def _fetch_overview(self, url: str) -> dict[str, Any]:

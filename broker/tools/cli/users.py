@@ -11,13 +11,12 @@ import re
 import sys
 from argparse import ArgumentTypeError, Namespace
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from odradek._files import write_file
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import URL_PROPERTY
-from odradek.broker.client.errors import ResponseError
+from odradek.broker.client.errors import AuthenticationError, ResponseError
 from odradek.broker.client.security import inline_key_stores
 from odradek.broker.security.acl import WILDCARD, AclOperation, AclPermissionType, PatternType, ResourceType
 from odradek.broker.security.scram import SCRAM_MECHANISMS
@@ -50,6 +49,7 @@ DESCRIPTIONS = {
     "delete": "Delete a user's password and ACLs, and close its connections.",
     "set-password": "Change a user's password, and write new client files. Open connections continue.",
 }
+PENDING_SUFFIX = ".new"
 GRANTS = {
     "produce": ("producer", ResourceType.TOPIC, "TOPIC", "write to this topic, and create it"),
     "consume": ("consumer", ResourceType.TOPIC, "TOPIC", "read this topic"),
@@ -66,15 +66,15 @@ def run(arguments: Sequence[str]) -> int:
     action = parser.parse_args([VERB_ALIASES.get(word, word) for word in arguments[:1]]).action
     options = _build_parser(action).parse_args(arguments[1:])
     properties = load_command_properties(options)
+    pending = f"{get_config_path(options)}{PENDING_SUFFIX}"
     with open_client(options, properties=properties) as client:
-        users = _Users(client, options, properties)
-        actions = {
-            "create": users.create,
-            "list": users.show,
-            "delete": users.delete,
-            "set-password": users.set_password,
-        }
-        actions[action]()
+        try:
+            users = _Users(client, options, properties)
+        except AuthenticationError as error:
+            hint = f"; a change of the password was interrupted, so try --command-config {pending}"
+            raise CommandError(error.message + (hint if os.path.exists(pending) else "")) from None
+        actions = {"create": users.create, "list": users.show, "delete": users.delete}
+        actions.get(action, users.set_password)()
     return 0
 
 
@@ -193,7 +193,7 @@ class _Users:
         if name in self._mechanisms:
             if existing == requested and paths.java.exists() and not options.password_stdin:
                 return self._report(f"The user {name} already exists with these ACLs. Nothing was changed.")
-            raise CommandError(f"the user {name} already exists; use `odradek users set-password` or `odradek acls`")
+            raise CommandError(f"the user {name} already exists; see `odradek users set-password` and `odradek acls`")
         if any(entries - requested.get(resource, set()) for resource, entries in existing.items()):
             raise CommandError(
                 f"User:{name} already has other ACLs; keep them with `odradek users set-password`, or remove them with "
@@ -216,10 +216,8 @@ class _Users:
         else:
             paths = ClientPaths.of(directory, name)
         files = self._prepare_files(user_acls, paths)
-        if self._is_own(name):
-            files = replace(files, url=self._properties.get(URL_PROPERTY, ""))
         # Both passwords are on disk during the change, so that an interruption cannot lock out an administrator.
-        pending = paths.java.with_suffix(".properties.new")
+        pending = Path(f"{paths.java}{PENDING_SUFFIX}")
         write_file(pending, files.format_java())
         for mechanism in dict.fromkeys([files.mechanism, *self._mechanisms.get(name, [])]):
             alter_credentials(self._client, name, {mechanism: f"password={files.password}"}, [])
@@ -259,6 +257,7 @@ class _Users:
             for resource, entries in user_acls.items()
             if any(entry.operation in (AclOperation.WRITE, AclOperation.ALL) for entry in entries)
         }
+        previous = read_property_file(str(paths.java)) if paths.java.exists() else {}
         files = ClientFiles(
             user=options.name,
             password=_read_password() if options.password_stdin else generate_password(),
@@ -266,13 +265,14 @@ class _Users:
             security_protocol="SASL_SSL" if config.ssl_context else "SASL_PLAINTEXT",
             mechanism=next((each for each in known if each in SCRAM_MECHANISMS), DEFAULT_MECHANISM),
             ca_pem=inline_key_stores(self._properties).get("ssl.truststore.certificates", ""),
+            url=previous.get(URL_PROPERTY, ""),
             is_producer=ResourceType.TOPIC in writable,
             is_transactional=ResourceType.TRANSACTIONAL_ID in writable,
         )
-        if paths.java.exists() and not files.replaces(read_property_file(str(paths.java))):
-            raise CommandError(f"{paths.java} is not for this user and broker; move it, or pass --output-dir")
-        if config.sasl is None:
-            _warn("this connection needs no password, so the client files may need another address and protocol")
+        if (existing := next(filter(os.path.lexists, paths), None)) and not files.replaces(previous):
+            raise CommandError(f"{existing} is not for this user and broker; move it, or pass --output-dir")
+        if config.sasl is None and config.ssl_context is None:
+            _warn("this connection is not secured, so the client files may need another address and protocol")
         paths.java.parent.mkdir(parents=True, exist_ok=True)
         return files
 

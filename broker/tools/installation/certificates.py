@@ -46,7 +46,7 @@ def load_identity(*paths: Path) -> Identity:
         [entry] = load_keystore(_describe_keystore(text))
     except InvalidSslConfig as error:
         reason = str(error).partition(": ")[2] or error
-        raise InvalidSslConfig(f"cannot load {' and '.join(map(str, paths))}: {reason}") from None
+        raise InvalidSslConfig(f"cannot load {' and '.join(map(str, dict.fromkeys(paths)))}: {reason}") from None
     return Identity(cast(Any, entry.key), entry.chain[0], tuple(entry.chain[1:]))
 
 
@@ -62,7 +62,8 @@ def check_certificate(identity: Identity, ca_pem: str, hosts: Sequence[str]) -> 
     server = create_server_context(config | _describe_keystore(identity.key_pem() + identity.certificate_pem))
     client = create_client_context({"ssl.truststore.type": "PEM", "ssl.truststore.certificates": ca_pem})
     for host in hosts:
-        check_handshake(client, server, host, f"clients would reject this certificate for {host}")
+        trusted = "the authority of --ca" if ca_pem else "only public authorities (see --ca)"
+        check_handshake(client, server, host, f"a client of {host} that trusts {trusted} would reject this certificate")
 
 
 def load_issuer(directory: Path, identity: Identity) -> CertificateAuthority | None:

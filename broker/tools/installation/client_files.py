@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -72,15 +73,15 @@ class ClientFiles:
 
     def write(self, paths: ClientPaths) -> list[Path]:
         """Create or replace the files, and return their paths. Only their owner can read those with the password."""
-        written = [write_file(paths.java, self.format_java())]
+        written = [_write(paths.java, self.format_java())]
         properties = self._get_common_properties() | {"sasl.username": self.user, "sasl.password": self.password}
         if self.is_producer:
             properties["enable.idempotence"] = "true"
         text = "".join(f"{name}={value}\n" for name, value in properties.items())  # this format has no escapes
         if self.ca_pem:
             text += f"# This path is relative to the client's working directory.\nssl.ca.location={paths.ca.name}\n"
-        written.append(write_file(paths.librdkafka, text + (_TRANSACTION_WORKAROUND if self.is_transactional else "")))
-        return [*written, write_file(paths.ca, self.ca_pem, 0o644)] if self.ca_pem else written
+        written.append(_write(paths.librdkafka, text + (_TRANSACTION_WORKAROUND if self.is_transactional else "")))
+        return [*written, _write(paths.ca, self.ca_pem, 0o644)] if self.ca_pem else written
 
     def replaces(self, properties: Mapping[str, str]) -> bool:
         """Return whether existing Java properties are for the same user and one of the same brokers."""
@@ -93,3 +94,13 @@ class ClientFiles:
             "security.protocol": self.security_protocol,
             "sasl.mechanism": self.mechanism,
         }
+
+
+def _write(path: Path, text: str, mode: int = 0o600) -> Path:
+    """Write a file. Under `sudo`, it gets another owner only if no other user could have arranged that."""
+    directory, owner = path.parent.stat(), None
+    if directory.st_uid == 0 and not directory.st_mode & 0o022:
+        owner = path.lstat() if path.exists() else None  # the backup service must still read admin.properties
+    elif str(directory.st_uid) == os.environ.get("SUDO_UID"):
+        owner = directory
+    return write_file(path, text, mode, owner=owner)

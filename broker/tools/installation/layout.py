@@ -26,6 +26,7 @@ from odradek.config.listeners import format_local_address
 ADMIN, METRICS_USER = "admin", "prometheus"
 CONFIG_FILE, ADMIN_FILE, CA_FILE = "server.properties", "admin.properties", "ca.pem"
 STAGING_DIR = ".init"
+HEADER_PREFIX = "# Created by: odradek init "
 SERVICE_ENTRIES = (CONFIG_FILE, ADMIN_FILE, "backups", "data", "tls")
 """The entries that belong to the service's user. That user cannot change the others, such as the unit files."""
 PROGRAM = (sys.executable, "-P", "-m", "odradek")
@@ -89,6 +90,8 @@ class Installation:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise InstallationError(f"another `odradek init` is writing to {directory}") from None
+            if directory.stat().st_mode & 0o002 or (staging.exists() and staging.lstat().st_uid != os.geteuid()):
+                raise InstallationError(f"other users can write to {directory}; use a new directory inside it")
             is_new = not any((each / CONFIG_FILE).exists() for each in (directory, staging))
             if is_new:
                 if others := sorted(set(os.listdir(directory)) - {STAGING_DIR, "lost+found"}):
@@ -99,15 +102,17 @@ class Installation:
             if staging.exists():
                 self._move_into_place(staging)
         with (directory / CONFIG_FILE).open(errors="replace") as file:
-            if file.readline().rstrip() != self._header:
+            if (header := file.readline().rstrip()) != self._header:
+                options = f" ({header.removeprefix(HEADER_PREFIX)})" if header.startswith(HEADER_PREFIX) else ""
                 raise InstallationError(
-                    f"{directory} already has an installation with other options; nothing was changed"
+                    f"{directory} already has an installation with other options{options}; nothing was changed. Edit "
+                    "its server.properties, or delete the directory if you have not used it yet"
                 )
         return is_new
 
     @property
     def _header(self) -> str:
-        return f"# Created by: odradek init {self.options}"
+        return HEADER_PREFIX + self.options
 
     def _stage(self, staging: Path, format_storage: FormatStorage) -> None:
         for name in ("", "tls", "prometheus", "systemd"):
@@ -135,6 +140,7 @@ class Installation:
             metrics_user=METRICS_USER,
         )
         write_file(staging / "prometheus/prometheus.yml", scrape_config, 0o644)
+        write_file(staging / "prometheus/odradek-backup-alerts.yml", templates.PROMETHEUS_ALERTS, 0o644)
         # Our own certificate also covers the loopback address, so backups depend on neither DNS nor a firewall.
         self._write_units(staging / "systemd", url if authority is None else f"https://127.0.0.1:{self.http_port}")
         for name in ("prometheus", "systemd"):

@@ -46,6 +46,20 @@ scrape_configs:
     basic_auth: {{username: {metrics_user}, password_file: odradek.password}}
 """
 
+PROMETHEUS_ALERTS = """\
+groups:
+  - name: odradek-installation
+    rules:
+      - alert: OdradekBackupOverdue
+        expr: time() - odradek_last_backup_timestamp_seconds{job="odradek"} > 2 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has had no complete backup for two days"
+          description: "Read the output of sudo journalctl -u odradek-backup."
+"""
+"""This one is used as it is."""
+
 # MemoryDenyWriteExecute would break the TLS callbacks, and ProcSubset would hide the routing table.
 SANDBOX = """\
 User={user}
@@ -92,7 +106,9 @@ KillMode=mixed
 LimitNOFILE=100000
 
 ReadWritePaths={directory}/data
-InaccessiblePaths=-{directory}/tls/ca.key -{directory}/admin.properties -{backup_dir}/odradek.tar
+InaccessiblePaths=-{directory}/tls/ca.key -{directory}/admin.properties -{backup_dir}
+# This keeps the broker from reaching those files through the processes of the backup service.
+PrivateUsers=yes
 {sandbox}
 
 [Install]

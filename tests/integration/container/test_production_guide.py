@@ -66,7 +66,7 @@ def check_prometheus(server: Server, tmp_path: Path) -> None:
         try:
             expression = "query?query=odradek_last_backup_timestamp_seconds>0"
             eventually(lambda: '"value"' in query(expression), timeout_s=TIMEOUT_S, interval_s=1, what="a scrape")
-            assert "OdradekCertificateExpiring" in query("rules")
+            assert all(alert in query("rules") for alert in ("OdradekCertificateExpiring", "OdradekBackupOverdue"))
         finally:
             process.kill()
 
@@ -85,8 +85,9 @@ def test_five_commands_survive_a_reboot_a_renewal_and_a_restore(tmp_path: Path, 
         assert server.run(f"stat -c %U /proc/{pid}") == "odradek\n"
         as_broker = f"nsenter --target={pid} --mount setpriv --reuid=odradek --clear-groups"
         server.run(f"{as_broker} test -w /srv/odradek/data")
-        for denied in ("-r tls/ca.key", "-r admin.properties", "-w server.properties", "-w tls", "-w backups"):
+        for denied in ("-r tls/ca.key", "-r admin.properties", "-w server.properties", "-w tls", "-r backups"):
             server.run(f"{as_broker} test ! {denied.replace(' ', ' /srv/odradek/')}")
+        assert len(set(server.run(f"readlink /proc/1/ns/user /proc/{pid}/ns/user").split())) == 2
         for unit in ("odradek", "odradek-backup"):
             server.run(f"systemd-analyze security --threshold=30 {unit}.service")
 
@@ -115,6 +116,6 @@ def test_five_commands_survive_a_reboot_a_renewal_and_a_restore(tmp_path: Path, 
         server.kill()
         server.boot()
         assert len(read_orders(server)) == 5
-        follow(server, "Keep the backups")
+        follow(server, "Restore the backup")
         server.run_client(*produce, stdin="order-4\n")
         assert read_orders(server) == ["order-1", "order-2", "order-3", "order-4"]

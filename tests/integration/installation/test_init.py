@@ -6,6 +6,7 @@ import itertools
 import os
 import re
 import ssl
+import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -72,6 +73,7 @@ def test_existing_files_are_never_changed() -> None:
         *((directory, "--host", "a") for directory in ("a,b", "a b", "a%n")),
         ("new",),
         ("new", "--host", "a", "--port", "9404"),
+        ("new", "--host", "a", "--backup-dir", "."),
         ("new", "--host", "a", "--user", "no-such-user"),
     ],
 )
@@ -176,3 +178,11 @@ def test_own_certificate_is_checked_and_left_to_its_owner() -> None:
     (renewed := issuer.issue_server()).write_keystore(Path("renewed.pem"))
     cli.run("init", "new", "--renew", "--certificate", "renewed.pem")
     assert certificates.load_identity(KEYSTORE).certificate_pem == renewed.certificate_pem
+
+
+def test_a_backup_removes_the_partial_files_of_killed_backups(server: Server) -> None:
+    for name, age_s in (("odradek.tar.abandond.partial", 3600), ("odradek.tar.still_in.partial", 0), ("other", 3600)):
+        Path(name).touch()
+        os.utime(name, (time.time() - age_s,) * 2)
+    assert not server.run("backup", "create", "odradek.tar").code
+    assert sorted(os.listdir()) == ["odradek.tar", "odradek.tar.still_in.partial", "other"]

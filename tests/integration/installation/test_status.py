@@ -50,7 +50,7 @@ def test_a_user_with_a_partial_view_gets_no_healthy_verdict(server: Server) -> N
 
 def test_a_stopped_broker_is_an_error() -> None:
     result = cli.run_unchecked("status", "--json", bootstrap=f"127.0.0.1:{free_port()}")
-    assert result.code == 2 and find_faults(result).keys() == {"reachable"}
+    assert result.code == 2 and find_faults(result).keys() == {"connection"}
 
 
 def test_every_missing_safeguard_is_reported(tmp_path: Path) -> None:
@@ -68,7 +68,7 @@ def test_every_missing_safeguard_is_reported(tmp_path: Path) -> None:
     with terminal.serving(" --override ".join(["odradek serve server.properties", *overrides])):
         result = cli.run_unchecked("status", "--json", "--command-config", "admin.properties")
         text = cli.run_unchecked("status", "--command-config", "admin.properties").out
-    assert result.code == 2 and "listener SASL_SSL expires in" in text and "Verdict: 1 error and " in text
+    assert result.code == 2 and "in 9 days" in text and "Verdict: 1 error and " in text
     assert find_faults(result).keys() == {"reachable", "durable", "secured", "backed up", "certificate"}
 
 

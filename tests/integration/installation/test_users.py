@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import io
 import json
+import os
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from confluent_kafka import Consumer, Producer
@@ -20,6 +22,7 @@ from odradek.broker.tools.cli.client_options import read_property_file
 from odradek.broker.tools.installation import client_files
 from odradek.protocol.messages.metadata import MetadataRequest
 from tests.integration.installation.conftest import Server
+from tests.support.clients import cli
 
 pytestmark = pytest.mark.single_node("starts its own broker")
 
@@ -121,12 +124,34 @@ def test_an_interrupted_creation_can_be_repeated(server: Server, monkeypatch: py
     assert read_librdkafka_file(user)["sasl.password"] in Path(f"{user}.properties").read_text()
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.parametrize(("directory_uid", "expected_uid"), [(1234, 1234), (4321, 0)], ids=["own", "foreign"])
+def test_sudo_gives_the_files_only_to_its_caller(
+    server: Server, monkeypatch: pytest.MonkeyPatch, directory_uid: int, expected_uid: int
+) -> None:
+    monkeypatch.setenv("SUDO_UID", "1234")
+    os.chown(".", directory_uid, -1)
+    assert not server.run("users", "create", f"owner-{directory_uid}").code
+    assert {path.stat().st_uid for path in Path().iterdir()} == {expected_uid}
+
+
 def test_the_administrator_keeps_access_when_changing_its_password(server: Server) -> None:
     before = read_property_file(str(server.directory / "admin.properties"))
     assert not server.run("users", "set-password", "admin").code
     after = read_property_file(str(server.directory / "admin.properties"))
     assert {key for key in before if before[key] != after[key]} == {"sasl.jaas.config"}
     assert not server.run("backup", "create", "backup.tar").code
+
+
+def test_an_interrupted_change_of_the_own_password_names_the_new_file(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(client_files, "write_file", Mock(side_effect=KeyboardInterrupt))
+        assert server.run("users", "set-password", "admin").code == 130
+    pending = server.run("users", "set-password", "admin").err.split()[-1]
+    cli.run("users", "set-password", "admin", "--command-config", pending)
+    assert can_log_in(server.directory / "admin.properties") and not os.path.exists(pending)
 
 
 @pytest.mark.parametrize(

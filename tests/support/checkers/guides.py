@@ -131,7 +131,8 @@ class Terminal:
         clients = "|".join(name for name in CLIENT_COMMANDS if name not in ("cluster", "schemas", "users"))
         for pattern, replacement in (
             (r"/(?:etc/odradek|srv/odradek|run/secrets|tmp|var/lib)(?=[/:\s])|(?=/disk\d)", str(self.directory)),
-            (r"sudo chown .*|sudo (?:-u odradek )?", ""),
+            (r"sudo chown [^&\n]*", "true "),
+            (r"sudo (?:-u odradek )?", ""),
             (
                 rf"odradek (?:{clients}|cluster describe) (?!.*--bootstrap-server)",
                 r"\g<0>--bootstrap-server 127.0.0.1:9092 ",
