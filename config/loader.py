@@ -190,9 +190,8 @@ def _is_extension_key(name: str) -> bool:
     """Return whether an unknown key has Odradek's prefix, which may itself be misspelt."""
     from difflib import get_close_matches  # imported lazily: needed only for unknown keys
 
-    return bool(get_close_matches(re.split("[._-]", name.lower())[0], ["odradek"], cutoff=0.7)) or name.startswith(
-        "odradek"
-    )
+    prefix = re.split("[._-]", name.lower())[0]
+    return prefix.startswith("odradek") or bool(get_close_matches(prefix, ["odradek"], cutoff=0.7))
 
 
 def _suggest_key(name: str, cutoff: float = 0.85) -> str:

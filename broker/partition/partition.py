@@ -382,7 +382,7 @@ class Partition:
             return result
         if (budget := log.disk.budget) is not None:
             budget.charge(len(result.batch))
-            log.active_segment.appended_ms = self._now_ms()
+        log.active_segment.appended_ms = self._now_ms()
         self.stats.bytes_in += len(records)
         self.stats.messages_in += end_offset - result.base_offset
         if not self._append_advances_high_watermark or log.write_queue.files:

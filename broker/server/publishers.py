@@ -50,18 +50,19 @@ def accepts_replicas(dynamic_config: DynamicBrokerConfig, logs: LogManager, imag
 
 
 class CredentialPublisher:
-    """Closes the connections of a user who loses a SCRAM credential. Kafka keeps them until they log in again."""
+    """Closes the connections of a user who has lost its last SCRAM credential. Kafka keeps them open."""
 
     def __init__(self, socket_server: SocketServer, image: MetadataImage) -> None:
         self._socket_server = socket_server
         self._credentials = image.access.credentials
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Close the connections. A client whose own credential still exists connects again."""
+        """Close the connections immediately, so that not even a pending Fetch gets a response."""
         previous, self._credentials = self._credentials, image.access.credentials
         if previous is self._credentials:
             return
-        principals = {f"User:{user}" for user, _ in previous.keys() - self._credentials.keys()}
+        deleted = {user for user, _ in previous} - {user for user, _ in self._credentials}
+        principals = {f"User:{user}" for user in deleted}
         connections = [each for each in self._socket_server if each.context.principal in principals]
         for connection in connections:
             connection.close()

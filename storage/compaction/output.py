@@ -87,16 +87,6 @@ class CleanedSegmentBuilder:
         self._max_timestamp = self._last_indexed_timestamp = NO_TIMESTAMP
         self._offset_of_max_timestamp = base_offset
 
-    @property
-    def max_timestamp(self) -> int:
-        """The largest timestamp of the appended batches, or -1 if they have none."""
-        return self._max_timestamp
-
-    def set_mtime(self, mtime_ms: int) -> None:
-        """Set the modification time of the files, which `finish` has written."""
-        for extension in (LOG_SUFFIX, INDEX_SUFFIX, TIME_INDEX_SUFFIX):
-            self._fs.set_mtime_ms(self._path(extension), mtime_ms)
-
     def can_append(self, size: int, last_offset: int) -> bool:
         """Return whether a batch's position and relative offset would fit in the 32-bit index fields."""
         return self.size + size <= MAX_SEGMENT_BYTES and last_offset - self.base_offset <= MAX_RELATIVE_OFFSET
@@ -180,7 +170,8 @@ class CleanedSegmentBuilder:
         self._fs.write_file(self._path(TIME_INDEX_SUFFIX), bytes(self._time_index))
         if self._txn_index:
             self._fs.write_file(self._path(TXN_INDEX_SUFFIX), bytes(self._txn_index))
-        self.set_mtime(mtime_ms)
+        for extension in (LOG_SUFFIX, INDEX_SUFFIX, TIME_INDEX_SUFFIX):
+            self._fs.set_mtime_ms(self._path(extension), mtime_ms)
         return CleanedSegment(
             self.base_offset, self.size, len(self._offset_index), len(self._time_index), len(self._txn_index)
         )

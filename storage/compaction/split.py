@@ -5,14 +5,13 @@ from __future__ import annotations
 import os.path
 from collections import deque
 from collections.abc import Callable
-from contextlib import closing, suppress
-from itertools import accumulate
+from contextlib import closing
 
 from odradek.storage.compaction.output import CleanedSegmentBuilder
 from odradek.storage.compaction.source import SourceSegmentReader
 from odradek.storage.compaction.task import CleanedGroup, CleaningProgress, CleaningResult, CleaningStats, CleaningTask
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.segment.names import LOG_SUFFIX, PARTITION_METADATA, TXN_INDEX_SUFFIX, segment_file_name
+from odradek.storage.segment.names import LOG_SUFFIX, TXN_INDEX_SUFFIX, segment_file_name
 from odradek.storage.segment.txn_index import decode_aborted_txns
 
 
@@ -32,7 +31,6 @@ def split_segment(task: CleaningTask, fs: FileSystem, report: Callable[[Cleaning
     mtime_ms = fs.mtime_ms(get_path(LOG_SUFFIX))
     aborted_txns = deque(decode_aborted_txns(fs.read_file(get_path(TXN_INDEX_SUFFIX)) if task.txn_indexes else b""))
     segments, builder = [], CleanedSegmentBuilder(fs, task, source.base_offset)
-    builders = [builder]
     try:
         reader = SourceSegmentReader(
             fs, task.directory, source, end_offset=end_offset, buffer_bytes=task.io_buffer_bytes, on_read=on_read
@@ -42,14 +40,12 @@ def split_segment(task: CleaningTask, fs: FileSystem, report: Callable[[Cleaning
                 if builder.size >= task.segment_bytes:
                     segments.append(builder.finish(mtime_ms))
                     builder = CleanedSegmentBuilder(fs, task, builder.next_offset)
-                    builders.append(builder)
                 builder.append_unchanged(batch)
                 while aborted_txns and aborted_txns[0].last_offset <= batch.last_offset:
                     builder.append_aborted_txn(aborted_txns.popleft())
         for txn in aborted_txns:  # a repair can abort a transaction without a marker
             builder.append_aborted_txn(txn)
         segments.append(builder.finish(mtime_ms))
-        _set_arrival_times(builders, _estimate_creation_ms(fs, task.directory, source.base_offset), mtime_ms)
     except BaseException:
         builder.discard()  # the caller removes the finished segments
         raise
@@ -58,24 +54,3 @@ def split_segment(task: CleaningTask, fs: FileSystem, report: Callable[[Cleaning
     report(CleaningProgress(size, size, size, group))
     stats = CleaningStats(copy_bytes_read=size, bytes_written=size)
     return CleaningResult(task.tp, task.truncation_count, (group,), end_offset, stats)
-
-
-def _set_arrival_times(parts: list[CleanedSegmentBuilder], created_ms: int, mtime_ms: int) -> None:
-    """Estimate when each part was written, because the minimum retention counts from the modification time.
-
-    All records are assumed to have arrived with the same delay as the newest, but not before the source was created.
-    """
-    timestamps = list(accumulate((part.max_timestamp for part in parts), max))
-    delay_ms = max(mtime_ms - timestamps[-1], 0)
-    for part, timestamp_ms in zip(parts, timestamps, strict=True):
-        if part.max_timestamp >= 0:
-            part.set_mtime(min(max(timestamp_ms + delay_ms, created_ms), mtime_ms))
-
-
-def _estimate_creation_ms(fs: FileSystem, directory: str, base_offset: int) -> int:
-    """Return the time of the last append before a segment, or else the creation time of its log, or 0."""
-    own_name = segment_file_name(base_offset, LOG_SUFFIX)
-    names = [each.name for each in fs.list_dir(directory) if each.name.endswith(LOG_SUFFIX) and each.name < own_name]
-    with suppress(FileNotFoundError):
-        return fs.mtime_ms(os.path.join(directory, max(names, default=PARTITION_METADATA)))
-    return 0

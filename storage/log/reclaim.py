@@ -128,8 +128,9 @@ def _iter_reclaimable(state: LogState, min_age_ms: int) -> Iterator[ReclaimableS
 def _get_readable_since_ms(state: LogState, segment: LogSegment) -> int:
     """Return when a segment's last record arrived or, if it was scheduled, became due."""
     due_ms = segment.retention_timestamp() if state.config.is_scheduled else 0
-    # Only the file has the time of the appends before startup, or before the budget was set.
-    return max(segment.appended_ms, state.fs.mtime_ms(segment.log.path), due_ms)
+    if not segment.appended_ms:  # the last append was before startup; this reads the disk once, like an index page
+        segment.appended_ms = state.fs.mtime_ms(segment.log.path)
+    return max(segment.appended_ms, due_ms)
 
 
 def find_oversized(log: PartitionLog, max_bytes: int, budget_set_ms: int) -> list[OversizedSegment]:
@@ -163,13 +164,8 @@ def estimate_reclaimable(
     """Like `iter_reclaimable`, but assume that the given segments have been split."""
     parts = {each.offsets.start: each.estimate_parts() for each in splits}
     base_offset = log._state.segments.first().base_offset
-    old_segments = iter_reclaimable(log, min_age_ms=min_age_ms)
-    for segment in iter_reclaimable(log, min_age_ms=0):
-        is_young = next(old_segments, None) is None
-        for part in parts.get(base_offset, [segment]):
-            if is_young and (part is segment or get_age_ms(log, part) < min_age_ms):
-                return
-            yield part
+    for segment in iter_reclaimable(log, min_age_ms=min_age_ms):  # the parts inherit the segment's modification time
+        yield from parts.get(base_offset, [segment])
         base_offset = segment.end_offset
 
 

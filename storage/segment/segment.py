@@ -172,7 +172,7 @@ class LogSegment:
         self.base_offset = base_offset
         self.index_interval_bytes = min(config.index_interval_bytes, MAX_INDEX_INTERVAL_BYTES)
         self.created_ms = created_ms
-        self.appended_ms = 0  # the time of the latest append, recorded only under a disk budget
+        self.appended_ms = 0  # the time of the latest append, for the disk budget; 0 if it is not known yet
         self.jitter_ms = jitter_ms  # sampled once so that roll decisions are consistent
         self.file_suffix = ""  # set while the files are being deleted or swapped in
         self.renamed_extensions: tuple[str, ...] = ()  # the files that no longer have file_suffix

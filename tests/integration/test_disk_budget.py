@@ -190,12 +190,14 @@ def test_new_budget_removes_a_larger_journal(broker_factory: BrokerFactory) -> N
 
 @pytest.mark.parametrize("situation", ["running", "restarted", "budget set later", "split"])
 def test_minimum_retention_counts_from_arrival(broker_factory: BrokerFactory, situation: str) -> None:
+    """Covers PROD-07."""
     has_budget = situation in ("running", "restarted")
     broker = broker_factory((BUDGET if has_budget else {}) | {"odradek.log.dir.min.retention.ms": str(HOUR_MS)})
     with broker.connect() as client:
         client.create_topic("replayed")
         for number in reversed(range(20 if has_budget else 34)):
             write(client, "replayed", 1, age_ms=(number if situation == "split" else 2) * HOUR_MS)
+    os.utime(broker.data_directory / "replayed-0/partition.metadata", (time.time() - 86_400,) * 2)  # an old topic
     if situation == "restarted":
         broker.restart()
     with broker.connect() as client:
@@ -204,33 +206,27 @@ def test_minimum_retention_counts_from_arrival(broker_factory: BrokerFactory, si
         assert client.start_offset("replayed") == 0
 
 
-@pytest.mark.parametrize("timestamps", ["future", "spread over a large segment"])
-def test_deletes_only_records_that_arrived_before_the_minimum_retention(
-    broker_factory: BrokerFactory, timestamps: str
-) -> None:
+def test_deletes_only_records_that_arrived_before_the_minimum_retention(broker_factory: BrokerFactory) -> None:
     broker = broker_factory({"odradek.log.dir.min.retention.ms": str(HOUR_MS)})
     with broker.connect() as client:
         client.create_topic("old")
         client.create_topic("young")
-        for age_hours in reversed(range(8)):
-            write(client, "old", 1, age_ms=-HOUR_MS // 2 if timestamps == "future" else 2 * age_hours * HOUR_MS)
+        write(client, "old", 8, age_ms=-HOUR_MS // 2)
     broker.stop()
-    for path in (broker.data_directory / "old-0").glob("*.log" if timestamps == "future" else "partition.metadata"):
+    for path in (broker.data_directory / "old-0").glob("*.log"):
         os.utime(path, (time.time() - 86_400,) * 2)
     broker.start()
     with broker.connect() as client:
         assert set_broker_config(client, "max.bytes", BUDGET_BYTES).error_code == 0
         assert fill(client, "young").error_code == KAFKA_STORAGE_ERROR
-        assert (get_retained_mib(client, "old"), client.start_offset("young")) == (
-            0 if timestamps == "future" else 1,
-            0,
-        )
+        assert (get_retained_mib(client, "old"), client.start_offset("young")) == (0, 0)
 
 
 @pytest.mark.parametrize(("topic_count", "dirty_ratio"), [(1, "0.5"), (16, "0.99")])
 def test_compacts_before_it_deletes_records(
     broker: BrokerProcess, client: RawClient, topic_count: int, dirty_ratio: str
 ) -> None:
+    """Covers PROD-05."""
     client.create_topic("orders")
     write(client, "orders", 4)
     topics = [f"changelog{number}" for number in range(topic_count)]

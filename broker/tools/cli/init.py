@@ -50,6 +50,8 @@ def run(arguments: Sequence[str]) -> int:
         parser.error("--key and --ca require --certificate")
     if (options.port or DEFAULT_PORT) == (options.http_port or DEFAULT_HTTP_PORT):
         parser.error("--port and --http-port must differ")
+    if options.disk_budget and not options.backup_dir:
+        parser.error("--disk-budget requires --backup-dir on another disk, because the logs leave no space for a backup")
     require_extras(security="odradek init")
     from odradek.broker.tools.installation.layout import InstallationError
 
@@ -94,7 +96,8 @@ def _build_parser() -> CommandParser:
         "--disk-budget",
         type=_parse_range(1, 100),
         metavar="PERCENT",
-        help="delete the oldest records early to stay below this share of the disk, instead of rejecting producers",
+        help="delete the oldest records early to stay below this share of the available space, instead of rejecting "
+        "producers; requires --backup-dir",
     )
     add("--strict-retention", action="store_true", help="delete records soon after they expire")
     add("--certificate", type=Path, metavar="FILE", help="use your own PEM certificate, followed by its intermediates")
@@ -245,6 +248,10 @@ def _check_installation(installation: Installation) -> Iterator[str]:
     with suppress(OSError):
         if f" {installation.directory}/" not in INSTALLED_UNIT.read_text(errors="replace"):
             yield f"{INSTALLED_UNIT} serves another directory; to keep that service, rename the new units first"
+    with suppress(OSError):
+        devices = {path.stat().st_dev for path in (installation.backup_dir, installation.directory / "data")}
+        if installation.disk_budget_percent > 0 and len(devices) == 1:
+            yield "the backup shares the disk with the data, so it will shrink the disk budget and then fail"
     if is_loopback(host):
         yield f"only clients on this machine can connect to {host}"
     try:

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import ClusterMetadata
 from odradek.broker.client.errors import ClientError, raise_for_error
-from odradek.broker.client.requests import build_describe_configs
-from odradek.broker.security.http_client import HttpClient, HttpClientError
+from odradek.broker.client.requests import BROKER_RESOURCE, TOPIC_RESOURCE, build_describe_configs
+from odradek.broker.security.http_client import ClientResponse, HttpClient, HttpClientError
 from odradek.broker.tools.cli.client_options import (
     add_connection_options,
     add_url_option,
@@ -32,7 +32,7 @@ from odradek.broker.web.console.formatting import format_bytes, format_duration,
 from odradek.config.listeners import format_local_address, is_loopback
 from odradek.protocol.errors import ErrorCode
 
-TOPIC_RESOURCE, BROKER_RESOURCE = 2, 4
+MIN_TIME_UNTIL_FULL_MS = 4 * 3_600_000
 MAX_BACKUP_AGE_S = 2 * 86_400
 MAX_PROBLEMS = 5
 TOPICS_PER_REQUEST = 1000
@@ -128,8 +128,9 @@ class _Report:
     def run_checks(self) -> list[Check]:
         reachable, url = Check("reachable", *self._check_addresses()), ""
         try:
-            self._overview = self._fetch_overview(url := self._find_url())
-        except (ClientError, HttpClientError) as error:
+            url = self._find_url()
+            self._overview = self._fetch_overview()
+        except ClientError as error:
             detail = f"The other checks need the console{url and ' at '}{url}: {error}"
             return [reachable, Check("console", Level.WARNING, detail)]
         checks = [reachable]
@@ -152,7 +153,7 @@ class _Report:
                 checks.append(Check("problem", Level[issue["level"].upper()], issue["message"], next_step))
         return checks
 
-    def _fetch_overview(self, url: str) -> dict[str, Any]:
+    def _get(self, path: str) -> ClientResponse:
         config = self._client.config
         headers = {} if config.sasl is None else {"Authorization": config.sasl.get_http_authorization()}
         client = HttpClient(
@@ -161,7 +162,13 @@ class _Report:
             ssl_context=config.ssl_context,
             uses_proxy=False,
         )
-        response = client.send("GET", f"{url}/status.json", headers=headers)
+        try:
+            return client.send("GET", self._find_url() + path, headers=headers)
+        except HttpClientError as error:
+            raise ClientError(str(error)) from None
+
+    def _fetch_overview(self) -> dict[str, Any]:
+        response = self._get("/status.json")
         if response.status != 200:
             raise ClientError(f"HTTP status {response.status}: {response.body[:200].decode(errors='replace').strip()}")
         try:
@@ -203,7 +210,7 @@ class _Report:
 
     def _check_build(self) -> Result:
         info = self._info
-        text = f"Odradek {info['version']} has run for {format_duration(info['uptime_seconds'])}"
+        text = f"Broker {info['node_id']} has run Odradek {info['version']} for {format_duration(info['uptime_seconds'])}"
         if info["form"] == "compiled":
             return Level.OK, f"{text}, with its compiled modules."
         return Level.WARNING, f"{text} as pure Python, which is much slower."
@@ -251,7 +258,9 @@ class _Report:
         for listener in listeners:
             if not listener["protocol"].endswith("SSL"):
                 gaps.append(f"the listener {listener['name']} is not encrypted")
-            if not listener["mechanisms"]:
+            key = f"listener.name.{listener['name'].lower()}.ssl.client.auth"
+            client_auth = self._config.get(key) or self._config["ssl.client.auth"]
+            if not listener["mechanisms"] or (listener["protocol"] == "SSL" and client_auth != "required"):
                 gaps.append(f"the listener {listener['name']} needs no login")
         if security["acl_count"] is None:
             gaps.append("there is no authorizer")
@@ -277,14 +286,18 @@ class _Report:
             noun, age_s = "cluster snapshot", self._overview["cluster"]["snapshot_age_seconds"]
         else:
             noun, age_s = "backup", (info["now_ms"] - info["last_backup_ms"]) / 1000 if info["last_backup_ms"] else None
-        if age_s is None:
-            return Level.WARNING, f"No {noun} has been taken."
-        return Level(age_s > MAX_BACKUP_AGE_S), f"The last {noun} is {format_duration(max(age_s, 0))} old."
+        text = f"No {noun} has been taken."
+        if age_s is not None:
+            text = f"The last {noun} is {format_duration(max(age_s, 0))} old."
+        if (result := self._get("/backup/result")).status == 200 and result.body.strip():  # only for a super user
+            return Level.WARNING, f"{text} The latest attempt has failed, or is still running."
+        return Level(age_s is None or age_s > MAX_BACKUP_AGE_S), text
 
     def _check_disks(self) -> Result:
         rows = fetch_forecasts(self._client, [self._info["node_id"]])
         free_bytes = {each["path"]: each["usable_bytes"] for each in self._overview["inventory"]["log_dirs"]}
-        return self._get_level(DISK_PROBLEMS), " ".join(
+        fills_soon = any(row.get("fullInMs") is not None and row["fullInMs"] < MIN_TIME_UNTIL_FULL_MS for row in rows)
+        return max(self._get_level(DISK_PROBLEMS), Level(fills_soon)), " ".join(
             f"{row['logDir']} has {format_bytes(free_bytes.get(row['logDir']))} free. {row['summary'].splitlines()[0]}"
             for row in rows
         )

@@ -237,6 +237,8 @@ class _Users:
             acls.delete_acls(self._client, resource, entries)
         count = sum(map(len, user_acls.values()))
         self._report(f"Deleted the user {to_printable(name)} and its {count} ACLs.")
+        if name not in self._mechanisms:
+            _warn("the user had no SCRAM password; if it has another way to log in, it can still connect")
 
     def _find_user(self) -> tuple[str, AclsByResource]:
         name = self._options.name

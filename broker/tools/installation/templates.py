@@ -30,7 +30,8 @@ odradek.http.metrics.users=User:{metrics_user}
 log.retention.hours=168
 # Whether records are deleted soon after they expire, instead of when their segment is complete.
 odradek.log.retention.strict={is_retention_strict}
-# Near this percentage of the disk, the oldest records are deleted early. With -1, a full disk rejects producers.
+# Near this percentage of the available space, the oldest records are deleted early. It needs backups on another disk.
+# With -1, a full disk rejects producers instead.
 odradek.log.dir.max.percent={disk_budget_percent}
 """
 
@@ -94,6 +95,8 @@ RequiresMountsFor={directory}/data
 
 [Service]
 Type=notify
+# The certificate may have expired while the machine was off. The + runs this command outside the sandbox.
+ExecStartPre=-+{program} init {directory} --renew
 ExecStart={program} serve {directory}/server.properties
 SyslogIdentifier=odradek
 Restart=on-failure

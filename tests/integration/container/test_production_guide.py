@@ -45,13 +45,13 @@ def read_orders(server: Server) -> list[str]:
     return server.run(f"odradek consume orders --from-beginning --exit-at-end {LOGIN}").split()
 
 
-def let_the_certificate_age(directory: Path) -> None:
+def let_the_certificate_age(directory: Path, days_left: int) -> None:
     current = certificates.load_identity(directory / certificates.KEYSTORE_FILE)
     authority = certificates.load_issuer(directory, current)
     assert authority is not None
-    hosts, not_after = certificates.list_hosts(current.certificate), datetime.now(UTC) + timedelta(days=10)
+    hosts, not_after = certificates.list_hosts(current.certificate), datetime.now(UTC) + timedelta(days=days_left)
     identity = authority.issue_server(current.certificate.subject, hosts=hosts, not_after=not_after)
-    identity.write_keystore(directory / certificates.KEYSTORE_FILE)
+    (directory / certificates.KEYSTORE_FILE).write_text(identity.key_pem() + identity.certificate_pem)
 
 
 def check_prometheus(server: Server, tmp_path: Path) -> None:
@@ -100,16 +100,21 @@ def test_five_commands_survive_a_reboot_a_renewal_and_a_restore(tmp_path: Path, 
         assert "Deleted the user billing" in follow_as_client(server, "Manage users", kcat)
         check_prometheus(server, tmp_path)
 
-        # The machine is off for two days, so the timer runs after the reboot.
-        server.shut_down()
-        let_the_certificate_age(directory)
-        subprocess.run(["touch", "-d2 days ago", *server.root.glob("var/lib/systemd/timers/*odradek*")], check=True)
-        server.boot()
-        eventually(lambda: "in 364 days" in read_checks(server)["certificate"]["detail"], timeout_s=TIMEOUT_S)
+        # The timer has missed its time, so it runs as soon as it starts.
+        server.run("systemctl stop odradek-backup.timer; touch -d '2 days ago' /var/lib/systemd/timers/*odradek*")
+        let_the_certificate_age(directory, 10)
+        eventually(lambda: read_checks(server)["certificate"]["level"] == "warning", timeout_s=TIMEOUT_S)
+        server.run("systemctl start odradek-backup.timer")
+        eventually(lambda: read_checks(server)["certificate"]["level"] == "ok", timeout_s=TIMEOUT_S)
+        assert server.run("systemctl show --value -p MainPID odradek").strip() == pid
         follow_as_client(server, "Connect an application", kcat)
+
+        server.shut_down()
+        let_the_certificate_age(directory, -5)
+        server.boot()
         assert read_orders(server) == ["order-1", "order-2", "order-3", "order-1", "order-2"]
         log = server.run("journalctl --no-pager -u odradek -u odradek-backup")
-        assert "stopped status=0" in log and log.count("Server started") == 2 and log.count("backup complete") == 2
+        assert "stopped status=0" in log and log.count("Server started") == 2 and log.count("backup complete") >= 2
         assert not re.search(r"ERROR|Traceback|[0-9a-f]{48}", log), log
         assert "The new certificate" in follow(server, "Renew the certificate")
 

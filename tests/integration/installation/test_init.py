@@ -48,7 +48,7 @@ def test_only_the_owner_can_read_secrets_whatever_the_umask(tmp_path: Path, umas
 
 def test_records_are_deleted_early_only_on_request() -> None:
     cli.run(*INIT)
-    cli.run("init", "bounded", *INIT[2:], "--disk-budget", "80", "--strict-retention")
+    cli.run("init", "bounded", *INIT[2:], "--disk-budget", "80", "--backup-dir", "elsewhere", "--strict-retention")
     keys = ("odradek.log.dir.max.percent", "odradek.log.retention.strict", "odradek.log.journal.enable")
     for name, expected in (("new", [-1, False, True]), ("bounded", [80, True, True])):
         loaded = load_config(f"{name}/server.properties", {}, ())
@@ -59,7 +59,7 @@ def test_existing_files_are_never_changed() -> None:
     cli.run(*INIT)
     before = read_tree(Path("new"))
     assert "already exists" in cli.run(*INIT)
-    assert "other options" in cli.run_expecting_error(*INIT, "--disk-budget", "50")
+    assert "other options" in cli.run_expecting_error(*INIT, "--strict-retention")
     assert read_tree(Path("new")) == before
     Path("new/server.properties").unlink()
     assert "must be empty" in cli.run_expecting_error(*INIT)
@@ -73,6 +73,7 @@ def test_existing_files_are_never_changed() -> None:
         *((directory, "--host", "a") for directory in ("a,b", "a b", "a%n")),
         ("new",),
         ("new", "--host", "a", "--port", "9404"),
+        ("new", "--host", "a", "--disk-budget", "80"),
         ("new", "--host", "a", "--backup-dir", "."),
         ("new", "--host", "a", "--user", "no-such-user"),
     ],

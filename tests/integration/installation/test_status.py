@@ -41,6 +41,20 @@ def test_an_installation_passes_until_a_topic_leaves_the_journal(server: Server)
     server.run("topics", "delete", "clicks")
 
 
+def test_a_listener_that_only_requests_certificates_is_not_secured(tmp_path: Path) -> None:
+    terminal = Terminal(tmp_path)
+    terminal.install()
+    overrides = (
+        "listeners=SASL_SSL://127.0.0.1:9092,SSL://127.0.0.1:19092",
+        "listener.name.ssl.ssl.client.auth=requested",
+        "ssl.truststore.type=PEM",
+        "ssl.truststore.location=ca.pem",
+    )
+    with terminal.serving(" --override ".join(["odradek serve server.properties", *overrides])):
+        result = cli.run_unchecked("status", "--json", "--command-config", "admin.properties")
+    assert "SSL needs no login" in find_faults(result)["secured"]
+
+
 def test_a_user_with_a_partial_view_gets_no_healthy_verdict(server: Server) -> None:
     server.run("users", "create", "shop")
     url = (server.directory / "admin.properties").read_text().rpartition("odradek.url=")[2].strip()

@@ -94,6 +94,11 @@ def test_deletion_ends_the_connections_and_acls_of_only_that_user(server: Server
     assert can_log_in("leaver.properties") and not can_log_in("old.properties") and not list_acls(server, "leaver")
 
 
+def test_a_user_who_keeps_another_credential_stays_connected(server: Server) -> None:
+    assert not server.run("configs", "alter", "--user", "admin", "--add-config", "SCRAM-SHA-256=[password=old]").code
+    assert not server.run("configs", "alter", "--user", "admin", "--delete-config", "SCRAM-SHA-256").code
+
+
 def test_a_chosen_password_needs_no_escaping(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     server.run("users", "create", "quoted", "--produce", "quoted")
     Path("old.properties").write_text(Path("quoted.properties").read_text())
