@@ -49,19 +49,19 @@ class BackupManager:
         if self._is_closed or self._running is not None:
             raise BackupError("the broker is stopping" if self._is_closed else "another backup is in progress")
         self._running = stream = create_stream(self._source, groups)
-        self.failure, size_bytes = "the client has disconnected or stopped reading", 0
+        self.failure, is_sent, size_bytes = "", False, 0
         logger.info("backup started principal=%r host=%s", principal, host)
         try:
             async with aclosing(stream.read()) as chunks:
                 async for chunk in chunks:
                     yield chunk
                     size_bytes += len(chunk)
-            self.failure, self._sent_ms = "", stream.time_ms
+            is_sent, self._sent_ms = True, stream.time_ms
             logger.info("backup sent bytes=%d", size_bytes)
         finally:
             self._running = None
-            if self.failure:
-                self.failure = stream.failure or self.failure
+            if not is_sent:
+                self.failure = stream.failure or "the client has disconnected or stopped reading"
                 logger.warning("backup failed reason=%s", self.failure)
 
     async def confirm(self, time_ms: int) -> None:

@@ -51,7 +51,9 @@ def run(arguments: Sequence[str]) -> int:
     if (options.port or DEFAULT_PORT) == (options.http_port or DEFAULT_HTTP_PORT):
         parser.error("--port and --http-port must differ")
     if options.disk_budget and not options.backup_dir:
-        parser.error("--disk-budget requires --backup-dir on another disk, because the logs leave no space for a backup")
+        parser.error(
+            "--disk-budget requires --backup-dir on another disk, because the logs leave no space for a backup"
+        )
     require_extras(security="odradek init")
     from odradek.broker.tools.installation.layout import InstallationError
 

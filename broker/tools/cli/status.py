@@ -210,7 +210,9 @@ class _Report:
 
     def _check_build(self) -> Result:
         info = self._info
-        text = f"Broker {info['node_id']} has run Odradek {info['version']} for {format_duration(info['uptime_seconds'])}"
+        text = (
+            f"Broker {info['node_id']} has run Odradek {info['version']} for {format_duration(info['uptime_seconds'])}"
+        )
         if info["form"] == "compiled":
             return Level.OK, f"{text}, with its compiled modules."
         return Level.WARNING, f"{text} as pure Python, which is much slower."
@@ -290,7 +292,7 @@ class _Report:
         if age_s is not None:
             text = f"The last {noun} is {format_duration(max(age_s, 0))} old."
         if (result := self._get("/backup/result")).status == 200 and result.body.strip():  # only for a super user
-            return Level.WARNING, f"{text} The latest attempt has failed, or is still running."
+            return Level.WARNING, f"{text} The latest attempt has failed."
         return Level(age_s is None or age_s > MAX_BACKUP_AGE_S), text
 
     def _check_disks(self) -> Result:

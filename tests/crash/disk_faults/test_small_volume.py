@@ -229,6 +229,7 @@ def test_retention_bytes_protects_the_volume(
 def test_writes_continue_when_other_files_use_part_of_the_volume(
     volume: LoopDisk, broker_factory: BrokerFactory, dir_count: int
 ) -> None:
+    """Covers PROD-04."""
     volume.fill(leave_bytes=volume.free_bytes() * 7 // 10)
     available_bytes, paths = volume.free_bytes(), [volume.path / f"logs{index}" for index in range(dir_count)]
     broker = broker_factory(log_dirs(*paths) | DEFAULT_DELAYS | {MAX_PERCENT: "80"})
@@ -262,7 +263,7 @@ def test_budget_follows_other_files_that_grow_and_shrink(volume: LoopDisk, broke
 def test_new_budget_names_the_partition_that_it_empties_and_spares_a_tiny_topic(
     volume: LoopDisk, broker_factory: BrokerFactory
 ) -> None:
-    """The volume has no space to split a segment."""
+    """Covers PROD-06. The volume has no space to split a segment."""
     broker = broker_factory(log_dirs(volume.path / "logs") | {"num.partitions": "3"})
     writer = Writer(broker)
     writer.write("tiny", count=3)

@@ -18,6 +18,7 @@ from odradek.broker.tools.installation import certificates
 from odradek.config.loader import load_config
 from odradek.testing.certificates import CertificateAuthority
 from tests.integration.installation.conftest import Server
+from tests.support.brokers.process import BrokerFactory
 from tests.support.checkers.guides import Terminal
 from tests.support.clients import cli
 from tests.support.clients.http_client import basic, http_get
@@ -187,3 +188,10 @@ def test_a_backup_removes_the_partial_files_of_killed_backups(server: Server) ->
         os.utime(name, (time.time() - age_s,) * 2)
     assert not server.run("backup", "create", "odradek.tar").code
     assert sorted(os.listdir()) == ["odradek.tar", "odradek.tar.still_in.partial", "other"]
+
+
+def test_an_unknown_stored_key_does_not_stop_startup(broker_factory: BrokerFactory) -> None:
+    broker, arguments = broker_factory(), ("configs", "--broker-defaults")
+    cli.run(*arguments, "--alter", "--add-config", "odradek.of.a.later.version=1", bootstrap=broker.bootstrap)
+    broker.restart()
+    assert "odradek.of.a.later.version" in cli.run(*arguments, "--describe", bootstrap=broker.bootstrap)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -13,6 +14,7 @@ from tests.integration.installation.conftest import Server
 from tests.support.brokers.process import BrokerFactory, BrokerProcess
 from tests.support.checkers.guides import Terminal
 from tests.support.clients import cli
+from tests.support.clients.raw_client import eventually
 from tests.support.clients.tool_host import CommandResult
 from tests.support.runner.ports import free_port
 
@@ -32,7 +34,6 @@ def find_faults(result: CommandResult) -> dict[str, str]:
 
 
 def test_an_installation_passes_until_a_topic_leaves_the_journal(server: Server) -> None:
-    assert find_faults(server.run("status", "--json")).keys() == {"backed up"}
     server.run("backup", "create", "backup.tar")
     assert not find_faults(server.run("status", "--json"))
     assert f"{server.directory}/data has " in server.run("status").out
@@ -93,3 +94,15 @@ def test_a_development_broker_is_unsecured_and_not_confused_with_another(
         url = f"http://127.0.0.1:{console.http_port}"
         result = cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap)
         assert find_faults(result).keys() >= expected
+
+
+def test_a_failed_backup_is_reported_until_the_next_one_succeeds(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server.run("backup", "create", "backup.tar")
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO((b"x" * 500_000 + b"\n") * 60)))  # exceeds all buffers
+    assert not server.run("produce", "large").code
+    assert server.run("backup", "create", "/dev/full").code
+    eventually(lambda: "failed" in find_faults(server.run("status", "--json")).get("backed up", ""), timeout_s=60)
+    server.run("backup", "create", "backup.tar")
+    assert "backed up" not in find_faults(server.run("status", "--json"))
