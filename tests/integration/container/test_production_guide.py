@@ -121,6 +121,14 @@ def test_five_commands_survive_a_reboot_a_renewal_and_a_restore(tmp_path: Path, 
         server.kill()
         server.boot()
         assert len(read_orders(server)) == 5
-        follow(server, "Restore the backup")
+        restore, prepare_new_machine = code_blocks(GUIDE, heading="Restore the backup")
+        server.run(restore)
         server.run_client(*produce, stdin="order-4\n")
         assert read_orders(server) == ["order-1", "order-2", "order-3", "order-4"]
+
+        server.run("systemctl disable --now odradek odradek-backup.timer; rm /etc/systemd/system/odradek*")
+        server.run("systemctl daemon-reload; rm -r /srv/odradek/data*; userdel odradek; useradd --system other")
+        server.run("chown -R root: /srv/odradek")
+        server.run(prepare_new_machine + restore)
+        server.run_client(*produce, stdin="order-5\n")
+        assert read_orders(server) == ["order-1", "order-2", "order-3", "order-5"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -100,8 +99,10 @@ def test_a_failed_backup_is_reported_until_the_next_one_succeeds(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.run("backup", "create", "backup.tar")
-    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO((b"x" * 500_000 + b"\n") * 60)))  # exceeds all buffers
-    assert not server.run("produce", "large").code
+    Path("records").write_bytes((b"x" * 500_000 + b"\n") * 60)  # exceeds the socket buffers
+    with Path("records").open() as records:
+        monkeypatch.setattr("sys.stdin", records)
+        assert not server.run("produce", "large").code
     assert server.run("backup", "create", "/dev/full").code
     eventually(lambda: "failed" in find_faults(server.run("status", "--json")).get("backed up", ""), timeout_s=60)
     server.run("backup", "create", "backup.tar")

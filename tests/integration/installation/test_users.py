@@ -114,8 +114,8 @@ def test_a_chosen_password_needs_no_escaping(server: Server, monkeypatch: pytest
 def test_an_interrupted_creation_can_be_repeated(server: Server, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
     completed = []
 
-    def call_and_interrupt(original: Any, *arguments: object) -> None:
-        completed.append(original(*arguments))
+    def call_and_interrupt(original: Any, *arguments: object, **keywords: object) -> None:
+        completed.append(original(*arguments, **keywords))
         if len(completed) > step:
             raise KeyboardInterrupt
 
