@@ -157,7 +157,7 @@ CLIENT_AUTH = "listener.name.sasl_ssl.ssl.client.auth=required"
         ("\ufeffauthorizer.class.name", AUTHORIZER),
         ("KAFKA_AUTHORIZER_CLASS_NAME", AUTHORIZER),
         ("listener.name.sasl_ssl.authorizer.class.name", AUTHORIZER),
-        ("odradek.http.ssl.enabled", "odradek.http.ssl.enable=true"),
+        ("vendor.odradek.http.ssl.enabled", "odradek.http.ssl.enable=true"),
         ("ssl.clientauth", CLIENT_AUTH),
         ("listener.name.SASL_SSL.ssl.client.auth", CLIENT_AUTH),
         ("listener.name.sasl.ssl.ssl.client.auth", CLIENT_AUTH),  # KAFKA_LISTENER_NAME_SASL_SSL_SSL_CLIENT_AUTH
@@ -168,7 +168,7 @@ CLIENT_AUTH = "listener.name.sasl_ssl.ssl.client.auth=required"
 )
 def test_ignored_key_that_would_enable_a_protection_stops_startup(name: str, intended: str) -> None:
     key, _, value = intended.partition("=")
-    with pytest.raises(InvalidConfig, match=f"(set|did you mean) {key}"):
+    with pytest.raises(InvalidConfig, match=f"set {key}"):
         load_config(None, {}, [*TLS_LISTENER, f"{name}={value}"])
     load_config(None, {}, [*TLS_LISTENER, f"{name}={value}", intended])
 
