@@ -29,9 +29,11 @@ from tests.support.clients import cli
 from tests.support.clients.tool_host import CommandResult
 
 [CLIENT_COMMANDS] = [
-    [row.name for row in rows if row.name != "schemas"] for title, rows in HELP_SECTIONS if title.startswith("Client")
+    [row.name for row in rows if row.name not in ("schemas", "status")]
+    for title, rows in HELP_SECTIONS
+    if title.startswith("Client")
 ]
-"""The commands that use the Kafka protocol."""
+"""The commands that use only the Kafka protocol."""
 DENIED = "no permission|authorization failed|not authorized"
 # Arguments, part of the output for a super user, and a pattern of the error for a user without ACLs.
 # An error of None means that the command needs no permission.
@@ -49,6 +51,7 @@ USES: dict[str, list[tuple[str, str, str | None]]] = {
         ("--remove --force --topic {topic}", "", DENIED),
         ("--list", "", DENIED),
     ],
+    "users": [("list", "alice", DENIED)],
     "groups": [("--reset-offsets --group {topic} --topic {topic} --to-earliest --execute", "{topic}", DENIED)],
     "share-groups": [
         ("--reset-offsets --group {topic} --topic {topic} --to-earliest --execute", "{topic}", DENIED),
