@@ -39,13 +39,13 @@ from tests.support.services.seaweedfs import S3Location
 PREVIOUS_RELEASE = "cd47170e"
 PROPERTIES = {
     **PRODUCTION_PROPERTIES,
-    # The previous release has other names for the offload keys. Each release ignores the names that it does not know.
-    **{name.replace(".offload.", ".checkpoint."): value for name, value in PRODUCTION_PROPERTIES.items()},
     "odradek.cluster.wal.inline.bytes.per.second": "0",
     "odradek.cluster.maintenance.interval.ms": "2000",
     "odradek.cluster.object.deletion.delay.ms": "2000",
 }
 """The WAL objects of the first snapshot soon become garbage."""
+PREVIOUS_VARIABLES = {"KAFKA_ODRADEK_CLUSTER_CHECKPOINT_INTERVAL_MS": PROPERTIES["odradek.cluster.offload.interval.ms"]}
+"""The previous release has another name for this key, which the current release rejects."""
 AddMigration = Callable[[str], None]
 INTERFACE = """
     SELECT format('%s %s', oid::regprocedure, pg_get_function_result(oid))
@@ -232,7 +232,7 @@ def test_applications_see_no_error_in_a_rolling_upgrade(
 ) -> None:
     current = {"PYTHONPATH": os.environ["PYTHONPATH"]}  # the thread ownership check describes only the current code
     monkeypatch.delenv("PYTHONPATH")
-    previous = {"PYTHONPATH": str(previous_sources), "ODRADEK_PURE": "1"}
+    previous = {"PYTHONPATH": str(previous_sources), "ODRADEK_PURE": "1", **PREVIOUS_VARIABLES}
     cluster = cluster_factory(
         PROPERTIES, postgres=ReplicatedPostgres(stack).primary, s3=s3_location, environment=previous
     )
