@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -67,14 +68,15 @@ class Identity:
         """
         return write_file(path, self.key_pem(password))
 
-    def write_keystore(self, path: Path, password: str | None = None) -> Path:
+    def write_keystore(self, path: Path, password: str | None = None, *, owner: os.stat_result | None = None) -> Path:
         """Write the key and certificate chain to one file, for `ssl.keystore.type=PEM`, and return its path.
 
         Args:
             path: The file to create or replace. Only its owner can read it.
             password: Encrypts the key, if given. It is the value of `ssl.key.password`.
+            owner: If this process is root, the file gets the user and group of this other file.
         """
-        return write_file(path, self.key_pem(password) + self.certificate_pem)
+        return write_file(path, self.key_pem(password) + self.certificate_pem, owner=owner)
 
 
 class CertificateAuthority:

@@ -19,7 +19,7 @@ from odradek.broker.tools.backup.download import BackupClient, open_output, veri
 from odradek.broker.tools.cli.client_options import add_http_options, load_http_config
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
-from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines, to_printable
+from odradek.broker.tools.cli.output import Column, format_names, format_table, print_json, print_lines, to_printable
 from odradek.broker.tools.cli.progress import ProgressBar, format_si
 
 DESCRIPTIONS = {
@@ -121,10 +121,11 @@ def _restore(options: argparse.Namespace) -> None:
             raise BackupError(f"{error}; nothing was restored") from None
     lines = [f"restored a {_summarize(reader)}", *_list_caveats(reader)]
     if restore.aborted_ids:
-        lines.append(f"aborted the open transactions of {_list_names(restore.aborted_ids)}")
+        lines.append(f"aborted the open transactions of {format_names(restore.aborted_ids, MAX_LISTED_NAMES)}")
     if expiring := [f"{topic} ({count:,} offsets)" for topic, count in sorted(restore.expiring_offsets.items())]:
         lines.append(
-            f"warning: within an hour, retention deletes restored records of {_list_names(expiring)}; to keep them, "
+            "warning: within an hour, retention deletes restored records of "
+            f"{format_names(expiring, MAX_LISTED_NAMES)}; to keep them, "
             "start the broker with --override odradek.log.retention.enable=false"
         )
     if foreign := [
@@ -163,15 +164,12 @@ def _summarize(reader: ArchiveReader) -> str:
 def _list_caveats(reader: ArchiveReader) -> Iterator[str]:
     if url := to_printable(reader.manifest.object_store_url):
         topics = sorted({entry.topic for entry in reader.partitions if entry.local_start_offset > entry.start_offset})
-        detail = f"the older records of {_list_names(topics)} are" if topics else "no records were stored"
+        detail = (
+            f"the older records of {format_names(topics, MAX_LISTED_NAMES)} are" if topics else "no records were stored"
+        )
         yield f"tiered data is referenced, not copied: {detail} only in {url}"
     if damaged := [str(entry.tp) for entry in reader.partitions if entry.is_damaged]:
-        yield f"warning: the broker already had unreadable records in {_list_names(damaged)}"
-
-
-def _list_names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - MAX_LISTED_NAMES:,} more" if len(names) > MAX_LISTED_NAMES else ""
-    return to_printable(", ".join(names[:MAX_LISTED_NAMES])) + more
+        yield f"warning: the broker already had unreadable records in {format_names(damaged, MAX_LISTED_NAMES)}"
 
 
 def _to_json(row: Any) -> dict[str, Any]:

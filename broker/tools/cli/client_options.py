@@ -11,7 +11,6 @@ Example:
 from __future__ import annotations
 
 import os
-import sys
 from argparse import Namespace
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -21,6 +20,7 @@ from odradek.broker.client.config import URL_PROPERTY, ClientConfig, parse_clien
 from odradek.broker.client.errors import BrokerConnectionError, ClientError
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, parse_key_values
+from odradek.broker.tools.cli.output import print_warning
 from odradek.config.errors import InvalidConfig
 from odradek.config.providers import resolve_variables
 from odradek.config.sources import SourcedValue, find_jaas_file, read_properties
@@ -170,7 +170,7 @@ def resolve_url(options: Namespace, properties: Mapping[str, str], config: Clien
 def _build_client_config(properties: Mapping[str, str], defaults: ClientConfig | None) -> ClientConfig:
     properties = _translate_librdkafka_keys(properties)
     for warning in _check_security_keys(properties) if properties else ():
-        print(f"odradek: warning: {warning}", file=sys.stderr)
+        print_warning(warning)
     config = parse_client_config(properties, defaults)
     if "security.protocol" not in properties:
         return config
@@ -210,7 +210,7 @@ def _wait_for_broker(client: ClusterClient) -> None:
             if not backoff.can_retry():
                 raise
             if error.message != last_message:
-                print(f"odradek: warning: {error.message}; retrying", file=sys.stderr)
+                print_warning(f"{error.message}; retrying")
             last_message = error.message
         backoff.sleep()
 

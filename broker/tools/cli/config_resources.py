@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from argparse import Namespace
 from typing import Any, NamedTuple
 
@@ -20,7 +19,7 @@ from odradek.broker.tools.cli.config_entities import (
 )
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.imports import fast_import
-from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.cli.output import print_json, print_warning
 from odradek.protocol.messages.list_config_resources import ListConfigResourcesRequest
 from odradek.protocol.messages.list_groups import ListGroupsRequest
 
@@ -100,7 +99,7 @@ def alter(
     raise_for_error(result.error_code, result.error_message)
     if entity.type == BROKERS:  # as in Kafka, the broker accepts unknown keys
         for warning in fast_import("odradek.config.loader").describe_unknown_keys(configs_to_set):
-            print(f"odradek: warning: {warning}", file=sys.stderr)
+            print_warning(warning)
 
 
 def _target_broker(entity: ConfigEntity) -> int | None:

@@ -44,7 +44,7 @@ from odradek.broker.tools.cli.client_options import (
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.filter_options import MessageFilter, add_filter_options, create_filter
 from odradek.broker.tools.cli.options import CommandParser, has_option, parse_key_values, parse_non_negative_int
-from odradek.broker.tools.cli.output import write_stdout_bytes
+from odradek.broker.tools.cli.output import print_warning, write_stdout_bytes
 from odradek.broker.tools.cli.schema_options import add_registry_option, format_reason, open_codec
 from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_ms
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
@@ -522,7 +522,7 @@ def _consume(
             elif timeout_s is not None and time.monotonic() - idle_since_s >= timeout_s:
                 return
         if consumer.is_surplus_member:
-            print(f"odradek: warning: other members of group {config.group_id} own all partitions", file=sys.stderr)
+            print_warning(f"other members of group {config.group_id} own all partitions")
     finally:
         consumer.close()
 

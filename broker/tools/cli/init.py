@@ -19,11 +19,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from odradek._extras import require_extras
-from odradek._files import write_file
+from odradek.broker.client.config import DEFAULT_PORT
 from odradek.broker.security.keystores import InvalidSslConfig
+from odradek.broker.tools.cli.client_options import DEFAULT_HTTP_PORT
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_mutually_exclusive, has_option, option_dest
-from odradek.broker.tools.cli.output import print_lines
+from odradek.broker.tools.cli.output import print_lines, print_warning
 from odradek.broker.tools.cli.storage import format_with_users
 from odradek.broker.tools.installation.client_files import DEFAULT_MECHANISM
 from odradek.config.listeners import WILDCARD_HOSTS, is_loopback
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
     from odradek.broker.tools.installation.layout import Installation
 
 DEFAULT_USER = "odradek"
-DEFAULT_PORT, DEFAULT_HTTP_PORT = 9092, 9404
 RENEWAL_DAYS = 90
 INSTALLED_UNIT = Path("/etc/systemd/system/odradek.service")
 CREATION_OPTIONS = ("port", "http-port", "user", "backup-dir", "disk-budget", "strict-retention", "ca")
@@ -189,7 +189,7 @@ def _create(options: Namespace) -> None:
     print_lines(_describe_next_steps(installation, is_new=is_new))
     sys.stdout.flush()
     for warning in _check_installation(installation):
-        print(f"odradek: warning: {warning}", file=sys.stderr)
+        print_warning(warning)
 
 
 def _format_options(options: Namespace) -> str:
@@ -276,7 +276,7 @@ def _renew(options: Namespace) -> None:
         ca_pem = certificates.load_authorities(ca_file if ca_file.exists() else None)
         certificates.check_certificate(identity, ca_pem, [*hosts, *options.host])
         if identity.certificate.subject != current.certificate.subject:
-            print("odradek: warning: the subject has changed, so the broker needs a restart", file=sys.stderr)
+            print_warning("the subject has changed, so the broker needs a restart")
     elif (authority := certificates.load_issuer(options.directory, current)) is None:
         return print_lines(
             [f"Kept the certificate, which has another issuer. It expires on {_format_expiry(current)}."]
@@ -286,7 +286,7 @@ def _renew(options: Namespace) -> None:
         identity = authority.issue_server(current.certificate.subject, hosts=hosts)
     else:
         return print_lines([f"Kept the certificate, which is valid until {_format_expiry(current)}."])
-    write_file(keystore, identity.key_pem() + identity.certificate_pem, owner=keystore.lstat())
+    identity.write_keystore(keystore, owner=keystore.lstat())
     print_lines([f"The new certificate is valid until {_format_expiry(identity)}. The broker loads it in 10 seconds."])
 
 

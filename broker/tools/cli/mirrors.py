@@ -29,7 +29,7 @@ from odradek.broker.tools.cli.options import (
     parse_key_values,
     require_one_action,
 )
-from odradek.broker.tools.cli.output import print_json, print_lines, to_printable
+from odradek.broker.tools.cli.output import print_json, print_lines, print_warning, to_printable
 from odradek.broker.tools.cli.reset_offsets import parse_datetime_ms
 from odradek.config.mirror import split_truststore
 from odradek.config.validation import VALUE_MAX_BYTES
@@ -150,7 +150,7 @@ def _change(client: ClusterClient, action: str, options: Namespace) -> None:
             result["status"] = to_json(mirror)
             lines += format_mirror(mirror, is_verbose=False)
     elif action in _CONFIG_ACTIONS and not wait_for_topics(client, options.mirror, topics):
-        print("odradek: warning: some topics do not exist yet, or you may not describe them", file=sys.stderr)
+        print_warning("some topics do not exist yet, or you may not describe them")
     elif action == "promote":
         selected = None if options.topics is None else topics
         mirror = wait_until_promoted(client, options.mirror, selected, options.timeout, is_forced=options.force)

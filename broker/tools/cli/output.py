@@ -15,6 +15,11 @@ def print_lines(lines: Iterable[str]) -> None:
         write(f"{line}\n")
 
 
+def print_warning(message: str) -> None:
+    """Print a one-line warning to standard error."""
+    print(f"odradek: warning: {message}", file=sys.stderr)
+
+
 def print_json(value: Any) -> None:
     """Print one value as one line of JSON."""
     sys.stdout.write(json.dumps(value, ensure_ascii=False, separators=(",", ":")) + "\n")
@@ -31,6 +36,12 @@ def write_stdout_bytes(data: bytes | bytearray) -> None:
 def to_printable(text: str) -> str:
     """Escape the control characters in untrusted text, which a terminal would interpret."""
     return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+
+
+def format_names(names: Sequence[str], max_count: int) -> str:
+    """Join the first `max_count` untrusted names with commas, and count the others."""
+    more = f" and {len(names) - max_count:,} more" if len(names) > max_count else ""
+    return to_printable(", ".join(names[:max_count])) + more
 
 
 def format_broker_ids(broker_ids: Iterable[int]) -> str:

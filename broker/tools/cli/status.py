@@ -9,11 +9,10 @@ import json
 from argparse import Namespace
 from collections.abc import Sequence
 from enum import IntEnum
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.cluster import ClusterMetadata
 from odradek.broker.client.errors import ClientError, raise_for_error
 from odradek.broker.client.requests import BROKER_RESOURCE, TOPIC_RESOURCE, build_describe_configs
 from odradek.broker.security.http_client import ClientResponse, HttpClient, HttpClientError
@@ -27,7 +26,7 @@ from odradek.broker.tools.cli.client_options import (
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.log_dirs import fetch_forecasts
 from odradek.broker.tools.cli.options import CommandParser
-from odradek.broker.tools.cli.output import print_json, print_lines, to_printable
+from odradek.broker.tools.cli.output import format_names, print_json, print_lines, to_printable
 from odradek.broker.web.console.formatting import format_bytes, format_duration, format_timestamp, pluralize
 from odradek.config.listeners import format_local_address, is_loopback
 from odradek.protocol.errors import ErrorCode
@@ -35,6 +34,7 @@ from odradek.protocol.errors import ErrorCode
 MIN_TIME_UNTIL_FULL_MS = 4 * 3_600_000
 MAX_BACKUP_AGE_S = 2 * 86_400
 MAX_PROBLEMS = 5
+MAX_LISTED_NAMES = 3
 TOPICS_PER_REQUEST = 1000
 CERTIFICATE_PROBLEMS = ("certificate_expired", "certificate_expiring")
 NEXT_STEPS = {
@@ -81,8 +81,7 @@ def run(arguments: Sequence[str]) -> int:
     try:
         properties = load_command_properties(options)
         with open_client(options, properties=properties) as client:
-            report = _Report(client, client.fetch_metadata(), options, properties)
-            checks = report.run_checks()
+            checks = _Report(client).run_checks(options, properties)
     except CommandError as error:
         checks = [Check("connection", Level.ERROR, error.message)]
     verdict = max(check.level for check in checks)
@@ -110,28 +109,22 @@ def _format_report(checks: list[Check]) -> list[str]:
     return [*lines, "", f"Verdict: {summary or 'healthy'}"]
 
 
-def _list_names(names: Sequence[str]) -> str:
-    return ", ".join(names[:3]) + (f" and {len(names) - 3:,} more" if len(names) > 3 else "")
-
-
 class _Report:
     """The checks. One that cannot get its facts raises ClientError, and is reported as a warning."""
 
-    def __init__(
-        self, client: ClusterClient, metadata: ClusterMetadata, options: Namespace, properties: dict[str, str]
-    ) -> None:
+    def __init__(self, client: ClusterClient) -> None:
         self._client = client
-        self._metadata = metadata
-        self._find_url = partial(resolve_url, options, properties, client.config, client.connection().host)
+        self._metadata = client.fetch_metadata()
+        self._url = ""
         self._overview: dict[str, Any] = {}
 
-    def run_checks(self) -> list[Check]:
-        reachable, url = Check("reachable", *self._check_addresses()), ""
+    def run_checks(self, options: Namespace, properties: dict[str, str]) -> list[Check]:
+        reachable, host = Check("reachable", *self._check_addresses()), self._client.connection().host
         try:
-            url = self._find_url()
+            self._url = resolve_url(options, properties, self._client.config, host)
             self._overview = self._fetch_overview()
         except ClientError as error:
-            detail = f"The other checks need the console{url and ' at '}{url}: {error}"
+            detail = f"The other checks need the console{self._url and ' at '}{self._url}: {error}"
             return [reachable, Check("console", Level.WARNING, detail)]
         checks = [reachable]
         for name, check in (
@@ -163,7 +156,7 @@ class _Report:
             uses_proxy=False,
         )
         try:
-            return client.send("GET", self._find_url() + path, headers=headers)
+            return client.send("GET", self._url + path, headers=headers)
         except HttpClientError as error:
             raise ClientError(str(error)) from None
 
@@ -228,7 +221,8 @@ class _Report:
             except ClientError as error:
                 return Level.ERROR, f"Clients here cannot use the advertised address {address}: {error.message}"
             addresses.append(address + (" (loopback only)" if is_loopback(broker.host) else ""))
-        return Level.OK, f"The advertised address works from this machine: {_list_names(addresses)}."
+        listed = format_names(addresses, MAX_LISTED_NAMES)
+        return Level.OK, f"The advertised address works from this machine: {listed}."
 
     def _check_durability(self) -> Result:
         if self._info["is_clustered"]:
@@ -246,7 +240,8 @@ class _Report:
                 if config.get("journal.enable") == "false" and config.get("flush.messages") != "1":
                     unsafe.append(topic)
         if unsafe:
-            return Level.WARNING, f"A power failure can lose records of {_list_names(unsafe)}: journal.enable is false."
+            listed = format_names(unsafe, MAX_LISTED_NAMES)
+            return Level.WARNING, f"A power failure can lose records of {listed}: journal.enable is false."
         return Level.OK, "Records with acks=all, and transactions, survive a power failure."
 
     def _list_listeners(self) -> list[dict[str, Any]]:

@@ -6,7 +6,6 @@ version or the first SCRAM users in advance. Options for single features and vot
 
 from __future__ import annotations
 
-import sys
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 
@@ -16,7 +15,7 @@ from odradek.broker.metadata.log import Voter, format_metadata_dir
 from odradek.broker.tools.cli.broker_options import resolve_broker_config
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, has_option
-from odradek.broker.tools.cli.output import print_lines
+from odradek.broker.tools.cli.output import print_lines, print_warning
 from odradek.config.builders import build_broker_config
 from odradek.config.errors import InvalidConfig
 from odradek.config.loader import load_config
@@ -37,7 +36,7 @@ def run(arguments: Sequence[str]) -> int:
     options = _build_parser().parse_args(arguments)
     for name in IGNORED_OPTIONS:
         if has_option(options, name.removeprefix("--")):
-            print(f"odradek: warning: {name} is ignored", file=sys.stderr)
+            print_warning(f"{name} is ignored")
     if options.action == "random-uuid":
         print_lines([_random_cluster_id()])
         return 0
@@ -107,9 +106,7 @@ def _format_log_dirs(resolver: ConfigResolver, config: BrokerConfig, options: Na
                 "Add users with `odradek configs`, and change feature levels with `odradek features`."
             )
         for name in bootstrap_options:
-            print(
-                f"odradek: warning: --{name} is ignored: the metadata directory is already formatted", file=sys.stderr
-            )
+            print_warning(f"--{name} is ignored: the metadata directory is already formatted")
         bootstrap_options = []
     meta_properties_by_dir = {path: read_meta_properties(fs, path) for path in config.log_dirs if fs.exists(path)}
     for path, meta_properties in meta_properties_by_dir.items():

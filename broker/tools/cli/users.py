@@ -31,8 +31,8 @@ from odradek.broker.tools.cli.client_options import (
 )
 from odradek.broker.tools.cli.config_quotas import alter_credentials, describe_credentials
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.options import VERB_ALIASES, CommandParser
-from odradek.broker.tools.cli.output import print_json, print_lines, to_printable
+from odradek.broker.tools.cli.options import VERB_ALIASES, CommandParser, option_dest
+from odradek.broker.tools.cli.output import print_json, print_lines, print_warning, to_printable
 from odradek.broker.tools.installation.client_files import (
     DEFAULT_MECHANISM,
     ClientFiles,
@@ -73,8 +73,13 @@ def run(arguments: Sequence[str]) -> int:
         except AuthenticationError as error:
             hint = f"; a change of the password was interrupted, so try --command-config {pending}"
             raise CommandError(error.message + (hint if os.path.exists(pending) else "")) from None
-        actions = {"create": users.create, "list": users.show, "delete": users.delete}
-        actions.get(action, users.set_password)()
+        actions = {
+            "create": users.create,
+            "list": users.show,
+            "delete": users.delete,
+            "set-password": users.set_password,
+        }
+        actions[action]()
     return 0
 
 
@@ -108,7 +113,7 @@ def _parse_name(text: str) -> str:
 def _build_acls(options: Namespace) -> AclsByResource:
     requested: AclsByResource = {}
     for option, (role, resource_type, *_) in GRANTS.items():
-        for text in getattr(options, option.replace("-", "_")):
+        for text in getattr(options, option_dest(option)):
             is_prefix = text.endswith(WILDCARD) and text != WILDCARD
             name = text[:-1] if is_prefix else text
             if text != WILDCARD and not re.fullmatch(
@@ -144,10 +149,6 @@ def _read_password() -> str:
     if not 0 < len(password) <= 1024 or not password.isprintable() or password != password.strip():
         raise CommandError("the password must be one line of up to 1,024 characters, without surrounding spaces")
     return password
-
-
-def _warn(message: str) -> None:
-    print(f"odradek: warning: {message}", file=sys.stderr)
 
 
 class _Users:
@@ -206,7 +207,7 @@ class _Users:
         alter_credentials(self._client, name, {files.mechanism: f"password={files.password}"}, [])
         self._report(f"Created the user {name}.", requested, written)
         if options.consume and not options.group:
-            _warn("without --group, the user can read only partitions that it assigns itself")
+            print_warning("without --group, the user can read only partitions that it assigns itself")
 
     def set_password(self) -> None:
         name, user_acls = self._find_user()
@@ -238,7 +239,7 @@ class _Users:
         count = sum(map(len, user_acls.values()))
         self._report(f"Deleted the user {to_printable(name)} and its {count} ACLs.")
         if name not in self._mechanisms:
-            _warn("the user had no SCRAM password; if it has another way to log in, it can still connect")
+            print_warning("the user had no SCRAM password; if it has another way to log in, it can still connect")
 
     def _find_user(self) -> tuple[str, AclsByResource]:
         name = self._options.name
@@ -274,7 +275,7 @@ class _Users:
         if (existing := next(filter(os.path.lexists, paths), None)) and not files.replaces(previous):
             raise CommandError(f"{existing} is not for this user and broker; move it, or pass --output-dir")
         if config.sasl is None and config.ssl_context is None:
-            _warn("this connection is not secured, so the client files may need another address and protocol")
+            print_warning("this connection is not secured, so the client files may need another address and protocol")
         paths.java.parent.mkdir(parents=True, exist_ok=True)
         return files
 

@@ -16,7 +16,7 @@ from odradek._platform import usable_cpu_count
 from odradek.broker.tools.cli.broker_options import resolve_broker_config
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
-from odradek.broker.tools.cli.output import print_json, print_lines
+from odradek.broker.tools.cli.output import print_json, print_lines, print_warning
 from odradek.broker.tools.cli.progress import ProgressBar, format_si
 from odradek.broker.tools.files import SizeLimitedFileSystem
 from odradek.broker.tools.verify.findings import FindingCollector
@@ -114,7 +114,7 @@ def _verify_object_store(options: Namespace, report: VerificationReport) -> dict
         if is_requested and not report.error_count:
             raise CommandError(f"cannot check the object store: {reason}", status=EXIT_CANNOT_VERIFY)
         if url or (tier and tier.segments):
-            sys.stderr.write(f"odradek: warning: the object store was not checked: {reason}\n")
+            print_warning(f"the object store was not checked: {reason}")
         return {}
     from odradek.broker.remote.store import ObjectStore
     from odradek.broker.tools.verify.object_store import ObjectStoreVerifier
@@ -140,7 +140,7 @@ def _verify_object_store(options: Namespace, report: VerificationReport) -> dict
 def warn_about_missing_topics(topics: Sequence[str], report: VerificationReport) -> None:
     """Warn about each `--topic` that matched no log, so that a misspelled name does not look like an intact topic."""
     for topic in sorted(set(topics) - {result.tp.topic for result in report.results}):
-        sys.stderr.write(f"odradek: warning: no log of topic {topic} was found in these directories\n")
+        print_warning(f"no log of topic {topic} was found in these directories")
 
 
 def _print_findings(report: VerificationReport, *, as_json: bool) -> None:

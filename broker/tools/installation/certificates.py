@@ -61,8 +61,8 @@ def check_certificate(identity: Identity, ca_pem: str, hosts: Sequence[str]) -> 
     config = {name: key.default for name, key in BROKER_KEYS.items() if name.startswith("ssl.")}
     server = create_server_context(config | _describe_keystore(identity.key_pem() + identity.certificate_pem))
     client = create_client_context({"ssl.truststore.type": "PEM", "ssl.truststore.certificates": ca_pem})
+    trusted = "the authority of --ca" if ca_pem else "only public authorities (see --ca)"
     for host in hosts:
-        trusted = "the authority of --ca" if ca_pem else "only public authorities (see --ca)"
         check_handshake(client, server, host, f"a client of {host} that trusts {trusted} would reject this certificate")
 
 
