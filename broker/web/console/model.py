@@ -247,6 +247,10 @@ class OffsetRow(NamedTuple):
     commit_time_ms: int | None = None
     client_id: str | None = None
     """The client to which the partition is assigned, if it is one of the listed members. None for a share group."""
+    fetched_offset: int | None = None
+    """The offset in that client's latest Fetch request. None unless the request can be attributed to the client."""
+    stalled_ms: int | None = None
+    """How long the partition has had a lag without its committed offset moving. None if that was not observed."""
 
 
 class LogDirRow(NamedTuple):
