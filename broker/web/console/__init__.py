@@ -39,6 +39,7 @@ class FormPath(StrEnum):
     PRODUCE = "/topics/*/produce"
     SETTINGS = "/topics/*/settings"
     RESET_OFFSETS = "/groups/*/reset-offsets"
+    SKIP_RECORD = "/groups/*/skip"
     DELETE_GROUP = "/groups/*/delete"
     DELETE_RECORDS = "/topics/*/delete-records"
     ADD_PARTITIONS = "/topics/*/add-partitions"

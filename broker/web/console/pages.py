@@ -21,6 +21,7 @@ from odradek.broker.web.console.actions.offsets import reset_offsets
 from odradek.broker.web.console.actions.produce import produce_record
 from odradek.broker.web.console.actions.records import delete_records
 from odradek.broker.web.console.actions.settings import edit_settings
+from odradek.broker.web.console.actions.skip import skip_record
 from odradek.broker.web.console.actions.topics import add_partitions, create_topic, delete_topic
 from odradek.broker.web.console.client import ConsoleClient, Throttles
 from odradek.broker.web.console.cluster_health import gather_issues, gather_request_errors
@@ -90,6 +91,7 @@ class ConsolePages:
             FormPath.PRODUCE: partial(produce_record, browser=records),
             FormPath.SETTINGS: edit_settings,
             FormPath.RESET_OFFSETS: reset_offsets,
+            FormPath.SKIP_RECORD: partial(skip_record, browser=records),
             FormPath.DELETE_GROUP: delete_group,
             FormPath.DELETE_RECORDS: delete_records,
             FormPath.ADD_PARTITIONS: add_partitions,

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from functools import partial
 from heapq import nsmallest
-from itertools import groupby
+from itertools import groupby, islice
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -35,6 +35,7 @@ from odradek.broker.web.console.actions.forms import (
 )
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
+from odradek.broker.web.console.model import OffsetRow
 from odradek.broker.web.console.peers import read_group_from
 from odradek.broker.web.console.readers.groups import SHARE_GROUP_TYPE, STREAMS_GROUP_TYPE
 from odradek.broker.web.server import HttpError, HttpResponse
@@ -64,6 +65,8 @@ class Group(NamedTuple):
     state: str
     offsets: dict[TopicPartition, int | None]
     """None if a share group has state for a partition but no start offset yet."""
+    rows: tuple[OffsetRow, ...]
+    """The partitions on the group's page, including some without an offset."""
 
     @property
     def is_share(self) -> bool:
@@ -86,7 +89,7 @@ async def reset_offsets(page: PageContext) -> PageRenderers | HttpResponse:
     """Handle /groups/ID/reset-offsets."""
     if not page.user.is_authorized(GROUP_DESCRIBE, page.name, is_audited=True):
         raise HttpError("404 Not Found", "group not found")
-    form, group = await read_form(page), await _describe_group(page)
+    form, group = await read_form(page), await describe_group(page)
     denial = find_denial(page, GROUP_READ, page.name)
     changes: list[OffsetChange] = []
     preview_error = None
@@ -116,7 +119,8 @@ async def reset_offsets(page: PageContext) -> PageRenderers | HttpResponse:
     )
 
 
-async def _describe_group(page: PageContext) -> Group:
+async def describe_group(page: PageContext) -> Group:
+    """Read the group in the path from its coordinator, or raise HttpError (404 or 503)."""
     node_id = await page.client.find_coordinator(page.name)
     send = partial(page.client.request, node_id=node_id)
     if (detail := await read_group_from(page, node_id)) is None:
@@ -130,7 +134,7 @@ async def _describe_group(page: PageContext) -> Group:
     if result.error_code:
         raise HttpError(UNAVAILABLE, describe_error(result.error_code, getattr(result, "error_message", None)))
     offsets = await page.run_in_executor(partial(_parse_offsets, result, is_share))
-    return Group(node_id, detail.group.group_type, detail.group.state, offsets)
+    return Group(node_id, detail.group.group_type, detail.group.state, offsets, detail.offsets)
 
 
 def _parse_offsets(result: Any, is_share: bool) -> dict[TopicPartition, int | None]:
@@ -139,7 +143,8 @@ def _parse_offsets(result: Any, is_share: bool) -> dict[TopicPartition, int | No
     return {tp: committed.offset for tp, committed in requests.parse_committed_offsets(result).items()}
 
 
-def _find_topic(page: PageContext, name: str) -> TopicImage:
+def find_topic(page: PageContext, name: str) -> TopicImage:
+    """Return a topic, or raise FormError if it does not exist or the user may not describe it."""
     topic = page.client.image.topics_by_name.get(name)
     if topic is None or not page.user.is_authorized(TOPIC_DESCRIBE, name):
         raise FormError(f"The topic {name} does not exist.", "topic")
@@ -155,7 +160,7 @@ def _select_partitions(page: PageContext, form: Form, group: Group) -> list[Topi
                 "Choose a source topic. Resetting a repartition topic would skip or repeat records.", "topic"
             )
         return sorted(group.offsets)
-    return parse_partitions(form, _find_topic(page, form.get_text("topic")))
+    return parse_partitions(form, find_topic(page, form.get_text("topic")))
 
 
 def parse_partitions(form: Form, topic: TopicImage) -> list[TopicPartition]:
@@ -267,28 +272,31 @@ async def _apply(page: PageContext, form: Form, group: Group, changes: list[Offs
     topic_ids = {}
     async for line in sliced(form["plan"].split("\n")):
         name, topic_id, _ = line.split(" ", 2)
-        topic_ids[name] = _find_topic(page, name).topic_id
+        topic_ids[name] = find_topic(page, name).topic_id
         if topic_ids[name].hex() != topic_id:
             raise FormError(f"The topic {name} was deleted and created again. Preview the offsets again.")
     if any(row.note == _STALE_NOTE for row in changes):
         raise FormError("The group's offsets have changed, and this would now skip more records. Preview them again.")
+    offsets = {TopicPartition(row.topic, row.partition): row.new async for row in sliced(changes)}
+    await commit_offsets(page, "reset_offsets", group, offsets, topic_ids)
+    return redirect("groups", page.name, reset=1)
+
+
+async def commit_offsets(
+    page: PageContext, action: str, group: Group, offsets: dict[TopicPartition, int], topic_ids: dict[str, bytes]
+) -> None:
+    """Store the offsets of a group without members, and audit this as `action`. Raises FormError."""
     build = (
         requests.build_alter_share_offsets
         if group.is_share
         else partial(requests.build_offset_commit, topic_ids=topic_ids)
     )
     get_results = requests.parse_alter_share_offsets if group.is_share else requests.parse_offset_commit
-    request = await page.run_in_executor(
-        lambda: build(page.name, {TopicPartition(row.topic, row.partition): row.new for row in changes})
-    )
+    request = await page.run_in_executor(lambda: build(page.name, offsets))
     details = {
         "group": page.name,
-        "partitions": str(len(changes)),
-        "offsets": ",".join(f"{row.topic}-{row.partition}:{row.new}" for row in changes[:MAX_LOGGED_OFFSETS]),
+        "partitions": str(len(offsets)),
+        "offsets": ",".join(f"{tp}:{offset}" for tp, offset in islice(offsets.items(), MAX_LOGGED_OFFSETS)),
     }
     node_id = group.coordinator_id if page.user.is_authorized(GROUP_READ, page.name) else None
-    await send_action(page, "reset_offsets", request, get_results, details=details, node_id=node_id)
-    first = changes[0]
-    if len(changes) == 1 and first.old == first.new - 1:
-        return redirect("groups", page.name, skipped=first.old, topic=first.topic, partition=first.partition)
-    return redirect("groups", page.name, reset=1)
+    await send_action(page, action, request, get_results, details=details, node_id=node_id)

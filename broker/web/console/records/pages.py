@@ -12,6 +12,7 @@ from typing import NamedTuple
 from odradek.broker.client.record_filter import split_columns
 from odradek.broker.runtime.lru import LruCache
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.schemas.formats.framing import Encoded
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
@@ -64,6 +65,7 @@ MIN_CURSORS = 8
 """This many cursors fit whatever they weigh."""
 MAX_RECORD_ATTEMPTS = 10
 """The number of request budgets that reading one record may use, as when it must be downloaded."""
+FIRST_RECORDS_TIME_S = 5.0
 MAX_SHOWN_ERRORS = 10
 MAX_HEADER_BYTES = 1024
 NOT_FOUND = "404 Not Found"
@@ -268,6 +270,27 @@ class RecordBrowser:
         """Read a record of the page's topic as the page's user, or raise HttpError."""
         return await self._find_record(page, _open_topic(page), {"partition": partition, "offset": offset})
 
+    async def list_first_records(
+        self, page: PageContext, ranges: Mapping[int, range], *, limit: int, includes_aborted: bool
+    ) -> dict[int, tuple[RecordRow, ...]]:
+        """Read up to `limit` records from a range of offsets in each of some partitions of the page's topic.
+
+        Returns:
+            The rows by partition, without transaction markers. A partition that cannot be read in time has one row
+            with an error.
+        """
+        topic, rows = _open_topic(page), {}
+        deadline_s = loop_time_s() + FIRST_RECORDS_TIME_S
+        for partition, offsets in ranges.items():
+            state = ScanState(is_backward=False, page_size=limit, includes_aborted=includes_aborted)
+            state.ranges[partition] = OffsetRange(offsets.start, offsets.stop, window=1)
+            while not state.is_page_complete and loop_time_s() < deadline_s:
+                await self._scan(page, topic, RecordQuery(), state)
+            rows[partition] = state.list_rows()
+            if reason := _explain_failure(state, partition):
+                rows[partition] = (RecordRow(partition, offsets.start, error=reason),)
+        return rows
+
     async def _find_record(self, page: PageContext, topic: _Topic, params: Mapping[str, str]) -> StoredRecord:
         query = RecordQuery(partition=params.get("partition", ""), offset=params.get("offset", ""), markers="1")
         partition, offset = topic.parse_partition(query.partition), parse_number(query.offset, "offset")
@@ -280,8 +303,8 @@ class RecordBrowser:
             if state.is_page_complete:
                 break
         rows = state.list_rows()
-        if reason := state.errors.get(partition, "" if state.is_page_complete else "the read timed out"):
-            raise HttpError("503 Service Unavailable", f"Partition {partition} cannot be read: {reason}.")
+        if reason := _explain_failure(state, partition):
+            raise HttpError("503 Service Unavailable", reason)
         if not rows:
             raise HttpError(NOT_FOUND, _explain_absence(state, partition, offset))
         if rows[0].error:
@@ -341,6 +364,11 @@ async def _start_scan(topic: _Topic, query: RecordQuery, previous_poll: ScanStat
     state.log_ends = previous_ends | ends
     state.earlier_rows = () if previous_poll is None else previous_poll.list_rows()
     return state
+
+
+def _explain_failure(state: ScanState, partition: int) -> str:
+    reason = state.errors.get(partition, "" if state.is_page_complete else "the read timed out")
+    return f"Partition {partition} cannot be read: {reason}." if reason else ""
 
 
 def _explain_absence(state: ScanState, partition: int, offset: int) -> str:

@@ -147,10 +147,12 @@ class ScanState:
     """Why the search may have missed records whose contents it could not decode."""
     registry_error: str = ""
     """Why the registry is unavailable. The remaining requests for this page do not wait for it again."""
+    page_size: int = PAGE_SIZE
+    includes_aborted: bool = True
 
     def list_rows(self) -> tuple[RecordRow, ...]:
         """Return the rows of the page."""
-        return (*(match.row for match in self.matches), *self.earlier_rows)[:PAGE_SIZE]
+        return (*(match.row for match in self.matches), *self.earlier_rows)[: self.page_size]
 
     def count_remaining_offsets(self, *, includes_failed: bool) -> int:
         """Return the number of offsets that neither this nor an earlier page has covered."""
@@ -287,7 +289,7 @@ class RecordScanner:
 
     def _fits_page(self, rank: Rank) -> bool:
         matches = self._state.matches
-        return len(matches) < PAGE_SIZE or rank < matches[-1].rank
+        return len(matches) < self._state.page_size or rank < matches[-1].rank
 
     def _is_needed(self, partition: int) -> bool:
         """Return whether a partition may still have a record for this page."""
@@ -307,7 +309,7 @@ class RecordScanner:
             self._update(partition, start=max(end, remaining.start), time_rank=time_rank)
         for match in matches:
             insort(page, match, key=_RANK)
-        while len(page) > PAGE_SIZE:
+        while len(page) > self._state.page_size:
             rank, row, next_offset = page.pop()
             bound = {"end": next_offset} if is_backward else {"start": row.offset}
             self._update(row.partition, time_rank=rank[0], **bound)
@@ -457,7 +459,7 @@ class RecordScanner:
                 row = self._build_row(partition, found.batch, record, key, value)
                 time_rank = max(time_rank, self._sign * (row.timestamp or 0))
                 matches.append(Match((time_rank, partition, self._sign * row.offset), row, row.offset + 1))
-                if len(matches) > PAGE_SIZE or not self._fits_page(matches[-1].rank):
+                if len(matches) > self._state.page_size or not self._fits_page(matches[-1].rank):
                     break  # this match drops off the page, which shows where the next page begins
                 if self._on_record is not None:
                     self._on_record(partition, header, record)
@@ -486,6 +488,8 @@ class RecordScanner:
         if not has_valid_crc(data, position, header):
             raise CorruptBatch("the batch has a wrong CRC")
         if header.record_count <= 0 or (header.is_control and not self._includes_markers):
+            return _Candidates(batch)
+        if batch.is_aborted and not self._state.includes_aborted:
             return _Candidates(batch)
         start, end = position + HEADER_SIZE, position + header.size_bytes
         if header.codec:
