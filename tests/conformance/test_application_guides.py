@@ -74,7 +74,7 @@ def test_tutorial_finds_and_fixes_each_bug(terminal: Terminal):
 
 def test_reset_offsets(terminal: Terminal):
     page = "how-to/reset-offsets"
-    offsets = {"Save": 2, "Replay": 0, "Skip a bad": 1, "Skip the whole": 5, "Rewind": 0, "Undo": 2}
+    offsets = {"Save": 2, "Replay": 0, "Skip a bad": 3, "Skip the whole": 5, "Rewind": 0, "Undo": 2}
     with terminal.serving():
         assert terminal.run(code_blocks(page)[0]) == "a\nb\n"
         for heading, offset in offsets.items():

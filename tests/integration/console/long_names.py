@@ -63,7 +63,11 @@ def populate(deployment: Deployment, registry_url: str) -> dict[str, str]:
         + f"?{urlencode(queries.get(route, {}))}"
         for route in (*PagePath, *FormPath)
         if route != PagePath.STATUS
-    } | {"streams_group": f"/groups/{APPLICATION}", "setting": f"/topics/{CHANGELOG}/settings?setting=retention.ms"}
+    } | {
+        "skip_preview": f"/groups/{GROUP}/skip?partition=0&offset=3",
+        "streams_group": f"/groups/{APPLICATION}",
+        "setting": f"/topics/{CHANGELOG}/settings?setting=retention.ms",
+    }
 
 
 def _run_clients(deployment: Deployment) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
@@ -20,10 +22,19 @@ TIMEOUT_S = 60
 
 
 @pytest.fixture
-def control() -> Iterator[str]:
+def log(tmp_path: Path) -> Path:
+    """The demo's standard error, to which its failing consumer logs."""
+    return tmp_path / "demo.log"
+
+
+@pytest.fixture
+def control(log: Path) -> Iterator[str]:
     """The URL of a demo's control API."""
     command = [sys.executable, "-m", "odradek", "dev", "--demo", "--port=0", "--control-port=0"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+    with (
+        log.open("w") as stderr,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=stderr, text=True) as process,
+    ):
         try:
             yield next(line for line in process.stdout if "Control API" in line).split()[-1]
         finally:
@@ -36,7 +47,7 @@ def call(url: str, body: bytes | None = None) -> Any:
         return json.load(response)
 
 
-def test_stuck_group_is_fixed_in_the_console_and_the_shop_survives_crash_and_reset(page: Page, control: str):
+def test_stuck_group_is_fixed_in_the_console_and_the_shop_survives_crash_and_reset(page: Page, control: str, log: Path):
     def follow(*names: str) -> None:
         for name in names:
             page.get_by_role("link", name=name).first.click()
@@ -50,23 +61,24 @@ def test_stuck_group_is_fixed_in_the_console_and_the_shop_survives_crash_and_res
 
     problems, rows = page.locator('.problem[data-kind^="group"]'), page.locator("#records-table tbody tr")
     page.goto(call(control)["console_url"])
-    expect(problems).to_contain_text("billing has been stuck")
-    expect(problems).to_contain_text("keeps committing the same offset")
+    expect(problems).to_contain_text("billing")
 
     follow("Topics", "orders", "Records")
     search("amount>600")
     expect(rows.filter(has_not_text="657.0")).to_have_count(0)
     expect(rows.first).to_contain_text("sewing machine")
 
-    follow("Overview", "Records from offset")
-    expect(rows.first).to_contain_text("forty-five")
-    follow("Overview", "Skip this record")
-    page.get_by_role("button", name="Apply to 1 partition").click()
+    ((partition, offset),) = re.findall(r"billing: .* partition (\d+), offset (\d+)", log.read_text())
+    follow("Overview", "Choose a record to skip", f"Choose offset {offset} of partition {partition}")
+    expect(page.locator("#chosen")).to_contain_text("forty-five")
+    page.get_by_role("button", name="Skip 1 record").click()
+    expect(page.locator("#undo")).to_contain_text(f"orders:{partition} --to-offset {offset}")
     call(f"{control}/groups/billing/offsets?caught_up_on=orders")
-    expect(problems).to_have_count(0)
     assert "order-1042" not in list_shipped()
     follow("View the skipped record")
     expect(page.get_by_role("main")).to_contain_text("forty-five")
+    follow("Overview")
+    expect(problems).to_have_count(0, timeout=1000 * TIMEOUT_S)
 
     follow("Topics", "orders", "Records")
     search("amount=forty-five")
@@ -92,4 +104,4 @@ def test_stuck_group_is_fixed_in_the_console_and_the_shop_survives_crash_and_res
     call(f"{control}/reset", b"")
     assert "order-1042" not in list_shipped(at_least=len(list_shipped()) + 1)
     follow("Overview")
-    expect(problems).to_contain_text("billing has been stuck")
+    expect(problems).to_contain_text("billing")

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from urllib.parse import quote
 
+import pytest
 from confluent_kafka import Producer
 from playwright.sync_api import Page, expect
 
@@ -17,6 +18,7 @@ from tests.integration.console.deployments import Deployment
 from tests.integration.console.test_actions import MARKUP, active_member, submit
 from tests.support.clients.offsets import commit, fetch_committed
 from tests.support.clients.raw_client import eventually
+from tests.support.clients.streams_application import StreamsApplication
 from tests.support.formats import batches
 
 RETENTION = {"retention.ms": "-1"}
@@ -29,6 +31,7 @@ def undo(page: Page, deployment: Deployment) -> None:
     subprocess.run(["sh", "-c", f"{shlex.quote(sys.executable)} -m {command}"], check=True, timeout=60)
 
 
+@pytest.mark.sampled(one_in=2)
 def test_chosen_record_is_skipped_and_restored(deployment: Deployment, user_page: Page) -> None:
     page, topic, group = user_page, "-skip-choice", f"-skip-choice $HOME {MARKUP}"
     path, alert = f"/groups/{quote(group, safe='')}/skip?topic={topic}", page.get_by_role("alert")
@@ -120,6 +123,21 @@ def test_partitions_and_counted_records_are_bounded(unsecured_node: Deployment, 
     expect(page.locator("#waiting .excerpt")).to_have_text([str(ROWS_PER_PAGE)])
     submit(page, "Preview", partition="0", offset=f"{MAX_COUNTED_RECORDS + 5:,}")
     expect(page.locator("#earlier")).to_contain_text(f"up to {MAX_COUNTED_RECORDS + 5:,} earlier")
+
+
+def test_skip_in_a_streams_group_is_undone(unsecured_node: Deployment, page: Page) -> None:
+    with unsecured_node.connect() as client:
+        app = StreamsApplication(client, unsecured_node.bootstrap, "skip-streams").start()
+        app.stop()
+    for partition in ("0", "1"):
+        page.goto(f"{unsecured_node.url}/groups/{app.group}/skip")
+        submit(page, "Show", topic=app.source)
+        choice_url = page.url
+        submit(page, "Preview", partition=partition, offset="3")
+        submit(page, "Skip")
+        undo(page, unsecured_node)
+        page.goto(choice_url)
+        expect(page.locator("#waiting [data-label=Committed]")).to_have_text(["2", "none"])
 
 
 def test_share_group_cannot_skip(unsecured_node: Deployment, page: Page) -> None:

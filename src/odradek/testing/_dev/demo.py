@@ -17,7 +17,7 @@ from odradek.testing.base import REGISTRY_LISTENER_KEY
 
 ORDER_INTERVAL_S = 1
 HISTORY_S = 240
-"""The console calls a group stuck only after observing it for minutes, so the broker's clock starts in the past."""
+"""The console reports a stalled group only after observing it for minutes, so the broker's clock starts in the past."""
 HISTORY_STEP_S = 10
 
 

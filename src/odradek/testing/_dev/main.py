@@ -38,7 +38,8 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 DEMO_HINT = """
 
 The demo shop is taking orders, but its group billing is stuck on one whose amount is not a number.
-Open {url} to find that order, skip it, and send a corrected one."""
+The consumer has logged the partition and offset above. It need not be stopped for a skip.
+Open {url} to skip that order and send a corrected one."""
 
 
 def run(options: Namespace) -> None:

@@ -106,8 +106,8 @@ class Shop:
             for order in (consumed.record for consumed in records):
                 if (payment := _charge(order.value, now_ms)) is None:
                     if self._logged_offsets.get(tp) != order.offset:
-                        message = f"the order at offset {order.offset} of {tp} has an invalid amount or id; retrying"
-                        print(f"Demo consumer billing: {message}", file=sys.stderr)
+                        message = f"invalid amount or id in {tp.topic}, partition {tp.partition}, offset {order.offset}"
+                        print(f"Demo consumer billing: {message}; retrying", file=sys.stderr)
                     commits[tp] = self._failed_offsets[tp] = self._logged_offsets[tp] = order.offset
                     break
                 payments.append(Record(self._encode(payment), key=order.key))
