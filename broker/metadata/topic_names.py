@@ -47,6 +47,8 @@ REMOTE_LOG_METADATA_CONFIGS = {
 
 INTERNAL_TOPICS = frozenset({CONSUMER_OFFSETS, TRANSACTION_STATE, SHARE_GROUP_STATE})
 """Topics that Metadata responses mark as internal. As in Kafka, REMOTE_LOG_METADATA is not one of them."""
+BROKER_STATE_TOPICS = INTERNAL_TOPICS | {REMOTE_LOG_METADATA, SCHEMAS_TOPIC}
+"""Topics that hold no application data. The console treats all of them as internal."""
 
 
 class TopicProtection(NamedTuple):

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
+from odradek.broker.metadata.topic_names import BROKER_STATE_TOPICS
 from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.partition.topic_stats import BrokerTopicStats
 from odradek.broker.runtime.instruments import BrokerStats
@@ -26,7 +27,7 @@ STALL_THRESHOLD_SECONDS = 0.25
 
 
 class TopicRates(NamedTuple):
-    """Per-second traffic rates for one topic."""
+    """Per-second traffic rates for one topic. Transaction markers count as bytes, but not as records."""
 
     records_in: float = 0.0
     bytes_in: float = 0.0
@@ -34,7 +35,10 @@ class TopicRates(NamedTuple):
 
 
 class TrafficSample(NamedTuple):
-    """Broker-wide per-second rates, and the number of event loop stalls since the previous sample."""
+    """Broker-wide per-second rates, and the number of event loop stalls since the previous sample.
+
+    The records and bytes exclude internal topics.
+    """
 
     records_in: float
     bytes_in: float
@@ -110,7 +114,7 @@ class TrafficSampler:
         counters_by_topic: dict[str, _TopicCounters] = {}
         rates_by_topic: dict[str, TopicRates] = {}
         async for name, stats in sliced(tuple(self._traffic.topics.items())):
-            counters = (stats.messages_in, stats.bytes_in, stats.bytes_out)
+            counters = (stats.messages_in - stats.markers_in, stats.bytes_in, stats.bytes_out)
             if counters == _ZERO_COUNTERS:
                 continue
             counters_by_topic[name] = counters
@@ -135,11 +139,12 @@ class TrafficSampler:
         requests, errors, failures, stalls = (
             current - previous for current, previous in zip(self._totals, previous_totals, strict=True)
         )
+        user_rates = [rates for name, rates in rates_by_topic.items() if name not in BROKER_STATE_TOPICS]
         self.history.append(
             TrafficSample(
-                sum(rates.records_in for rates in rates_by_topic.values()),
-                sum(rates.bytes_in for rates in rates_by_topic.values()),
-                sum(rates.bytes_out for rates in rates_by_topic.values()),
+                sum(rates.records_in for rates in user_rates),
+                sum(rates.bytes_in for rates in user_rates),
+                sum(rates.bytes_out for rates in user_rates),
                 requests / elapsed_seconds,
                 errors / elapsed_seconds,
                 failures / elapsed_seconds,

@@ -464,7 +464,9 @@ class Partition:
             timestamp=self._now_ms(),
         )
         validated = try_skip_validation(batch, self.log.config)
-        return self.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
+        result = self.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
+        self.stats.markers_in += 1
+        return result
 
     def delete_records(self, offset: int) -> None:
         """Advance the log start offset, but not past records that are pending delivery.

@@ -116,6 +116,7 @@ class TopicStats:
         "failed_fetch_requests",
         "failed_produce_requests",
         "fetch_requests",
+        "markers_in",
         "messages_in",
         "produce_requests",
     )
@@ -123,6 +124,7 @@ class TopicStats:
     def __init__(self) -> None:
         self.bytes_in = 0
         self.messages_in = 0
+        self.markers_in = 0  # the transaction markers among messages_in
         self.bytes_out = 0
         self.bytes_rejected = 0
         self.produce_requests = 0
@@ -138,6 +140,7 @@ class TopicStats:
         """
         self.bytes_in += other.bytes_in
         self.messages_in += other.messages_in
+        self.markers_in += other.markers_in
         self.bytes_out += other.bytes_out
         self.bytes_rejected += other.bytes_rejected
         self.produce_requests += other.produce_requests

@@ -21,7 +21,14 @@ from odradek.broker.schemas.formats.model import (
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, T
 from odradek.broker.schemas.subjects import get_schema_path
 from odradek.protocol.records.schema_id import SchemaId
-from odradek.protocol.stored.schema_registry import MAX_ID, SchemaDefinition, SchemaVersion, parse_definition
+from odradek.protocol.stored.schema_registry import (
+    MAX_ID,
+    MAX_VERSION,
+    SchemaDefinition,
+    SchemaReference,
+    SchemaVersion,
+    parse_definition,
+)
 
 MAX_MESSAGE_CHARS = 4000
 
@@ -79,6 +86,12 @@ class RegistryClient:
         """Add a schema to a subject unless the subject has it already, and return the schema id."""
         return _parse_id(await self.call("POST", "subjects", subject, "versions", body=schema.to_json()))
 
+    async def check_compatibility(self, subject: str, schema: SchemaDefinition) -> tuple[bool, list[str]]:
+        """Return whether a schema is valid and compatible with a subject, and the registry's reasons if it is not."""
+        path = ("compatibility", "subjects", subject, "versions")
+        response = await self.call("POST", *path, query="verbose=true", body=schema.to_json())
+        return get_member(response, "is_compatible", bool), list(map(str, get_member(response, "messages", list, [])))
+
     async def resolve_id(self, schema_id: SchemaId) -> SchemaSource:
         """Fetch a schema and its dependencies. See `resolve`."""
         return await self.resolve(_parse_schema(await self.call("GET", *get_schema_path(schema_id))))
@@ -108,6 +121,15 @@ class RegistryClient:
 
         await visit(schema)
         return SchemaSource(schema.schema_type, schema.text, tuple(dependencies))
+
+
+def parse_reference(text: str) -> SchemaReference:
+    """Parse NAME=SUBJECT:VERSION, or raise ValueError."""
+    name, _, target = text.partition("=")
+    subject, _, version = target.rpartition(":")
+    if not (name and subject and version.isdecimal() and len(version) <= len(str(MAX_VERSION))):
+        raise ValueError("expected NAME=SUBJECT:VERSION")
+    return SchemaReference(name, subject, int(version))
 
 
 def parse_response(response: RestResponse) -> Any:

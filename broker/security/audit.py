@@ -182,7 +182,7 @@ class AuditLog:
     def record_console_action(
         self, action: str, *, principal: str, host: str, error: str, details: Mapping[str, str]
     ) -> None:
-        """Record a Kafka request that a console form has sent.
+        """Record a Kafka or schema registry request that a console form has sent.
 
         Args:
             action: The name of the action. It is a metric label, so it must not be client input.

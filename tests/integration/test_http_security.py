@@ -39,7 +39,7 @@ AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
 PASSWORDS = {"admin": "admin-secret", "ann": "ann-secret", "prometheus": "prometheus-secret"}
 ADMIN, ANN, PROMETHEUS = (basic(*credentials) for credentials in PASSWORDS.items())
 ISSUER = TokenIssuer()
-PAGES = ("/", "/status.json", "/topics", "/topics/t", "/groups", "/groups/g", "/live.js", "/metrics")
+PAGES = ("/", "/broker", "/status.json", "/topics", "/topics/t", "/groups", "/groups/g", "/live.js", "/metrics")
 
 
 class HttpsBroker(BrokerProcess):

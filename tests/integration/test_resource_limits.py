@@ -113,7 +113,7 @@ def test_full_budget_explains_itself_and_is_freed_by_deletion_or_a_higher_value(
             assert next(members).commit("t", 0) == 0
         [warning] = eventually(lambda: re.findall(".*growing=.*", broker.log_text()), what="the warning at 80 %")
         assert all(part in warning for part in ("growing='groups'", "'leaked-", f"{BUDGET}=200000"))
-        eventually(lambda: "leaked-" in broker.http_get("/"), what="the samples in the console")
+        eventually(lambda: "leaked-" in broker.http_get("/broker"), what="the samples in the console")
 
         for free in (
             partial(client.request, "delete_groups", 1, groups_names=[first.group]),

@@ -108,7 +108,7 @@ def test_running_broker_reveals_no_secret(broker_factory: BrokerFactory, monkeyp
         with pytest.raises(sasl.LoginFailed) as failure:
             sasl.connect(address, user, f"{MARK}-wrong", mechanism)
         outputs.append(str(failure.value))
-    for path in ("/", "/status.json", "/topics", "/groups", "/metrics"):
+    for path in ("/", "/broker", "/status.json", "/topics", "/groups", "/metrics"):
         status, page = get_page(broker, path, ADMIN_PASSWORD)
         assert status == 200, path
         outputs.append(page)

@@ -98,16 +98,17 @@ def format_reason(reason: object) -> str:
 
 def read_schema(path: str, schema_type: str | None = None, references: Sequence[str] = ()) -> SchemaDefinition:
     """Read a schema file, or raise CommandError. A reference has the form NAME=SUBJECT:VERSION."""
-    from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaReference
+    from odradek.broker.schemas.client import parse_reference
+    from odradek.protocol.stored.schema_registry import SchemaDefinition
 
     if (schema_type := schema_type or TYPES_BY_SUFFIX.get(Path(path).suffix)) is None:
         raise CommandError(f"{path}: the name of a schema file must end with one of {', '.join(TYPES_BY_SUFFIX)}")
     parsed = []
     for name, target in parse_key_values("--reference", references).items():
-        subject, _, version_text = target.rpartition(":")
-        if not subject or (version := parse_non_negative_int(version_text)) is None:
-            raise CommandError(f"Invalid value {target[:80]!r} for option --reference: expected NAME=SUBJECT:VERSION")
-        parsed.append(SchemaReference(name, subject, version))
+        try:
+            parsed.append(parse_reference(f"{name}={target}"))
+        except ValueError as error:
+            raise CommandError(f"Invalid value {target[:80]!r} for option --reference: {error}") from None
     try:
         return SchemaDefinition(schema_type, Path(path).read_text("utf-8-sig"), tuple(parsed))
     except OSError as error:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from odradek.broker.schemas.blocking import run_blocking
-from odradek.broker.schemas.client import RegistryClient, RegistryRequestError, get_member
+from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
 from odradek.broker.schemas.errors import RegistryErrorCode
 from odradek.broker.schemas.formats.model import SCHEMA_TYPES
 from odradek.broker.tools.cli.client_options import add_property_option, load_command_properties
@@ -111,11 +111,9 @@ async def _register(client: RegistryClient, options: Namespace) -> _Result:
 
 
 async def _check(client: RegistryClient, options: Namespace) -> _Result:
-    body = read_schema(options.check, options.type, options.reference).to_json()
-    path = ("compatibility", "subjects", options.subject, "versions")
-    response = await client.call("POST", *path, query="verbose=true", body=body)
-    is_compatible = get_member(response, "is_compatible", bool)
-    reasons = [format_reason(reason) for reason in get_member(response, "messages", list, [])]
+    schema = read_schema(options.check, options.type, options.reference)
+    is_compatible, messages = await client.check_compatibility(options.subject, schema)
+    reasons = list(map(format_reason, messages))
     try:
         await client.list_versions(options.subject)
     except RegistryRequestError as error:  # only a warning, because the first schema of a subject must pass

@@ -15,6 +15,7 @@ class PagePath(StrEnum):
 
     OVERVIEW = "/"
     STATUS = "/status.json"
+    BROKER = "/broker"
     CONNECT = "/connect"
     TOPICS = "/topics"
     TOPIC = "/topics/*"
@@ -43,6 +44,7 @@ class FormPath(StrEnum):
     DELETE_GROUP = "/groups/*/delete"
     DELETE_RECORDS = "/topics/*/delete-records"
     ADD_PARTITIONS = "/topics/*/add-partitions"
+    NEW_SCHEMA = "/new-schema"
     NEW_ACL = "/new-acl"
     DELETE_ACL = "/delete-acl"
     NEW_USER = "/new-user"

@@ -114,9 +114,14 @@ def format_timestamp(time_ms: int) -> str:
     return _utc(time_ms).strftime("%Y-%m-%d %H:%M:%S")
 
 
+def is_plausible_date(time_ms: int) -> bool:
+    """Return whether a client-supplied timestamp is within the 1,000 years after 1970."""
+    return 0 <= time_ms < _MAX_DISPLAYED_SECONDS * 1000
+
+
 def format_record_timestamp(time_ms: int) -> str:
     """Format a record's timestamp in UTC with milliseconds. A value that is not a plausible date is shown as it is."""
-    if not 0 <= time_ms < _MAX_DISPLAYED_SECONDS * 1000:
+    if not is_plausible_date(time_ms):
         return "none" if time_ms == -1 else str(time_ms)
     return f"{format_timestamp(time_ms - time_ms % 1000)}.{time_ms % 1000:03}"
 

@@ -448,7 +448,7 @@ class LimitsSummary(NamedTuple):
 
 
 class Overview(NamedTuple):
-    """The data for the overview page.
+    """The data for the overview, the broker page and /status.json.
 
     `inventory` lists the topics, groups and log directories. `moves` lists the oldest log directory moves in progress,
     and `move_count` counts all of them. `recent_logs` holds the broker's own recent log messages. Fields that the

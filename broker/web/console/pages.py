@@ -20,6 +20,7 @@ from odradek.broker.web.console.actions.groups import delete_group
 from odradek.broker.web.console.actions.offsets import reset_offsets
 from odradek.broker.web.console.actions.produce import produce_record
 from odradek.broker.web.console.actions.records import delete_records
+from odradek.broker.web.console.actions.schemas import register_schema
 from odradek.broker.web.console.actions.settings import edit_settings
 from odradek.broker.web.console.actions.skip import skip_record
 from odradek.broker.web.console.actions.topics import add_partitions, create_topic, delete_topic
@@ -72,6 +73,7 @@ class ConsolePages:
         self._pages: dict[str, PageHandler] = {
             PagePath.OVERVIEW: self._read_overview_page,
             PagePath.STATUS: self._read_overview_page,
+            PagePath.BROKER: partial(self._read_overview_page, template="broker.html"),
             PagePath.CONNECT: show_connect,
             PagePath.TOPICS: resources.show_topics,
             PagePath.TOPIC: resources.show_topic,
@@ -95,6 +97,7 @@ class ConsolePages:
             FormPath.DELETE_GROUP: delete_group,
             FormPath.DELETE_RECORDS: delete_records,
             FormPath.ADD_PARTITIONS: add_partitions,
+            FormPath.NEW_SCHEMA: register_schema,
             FormPath.NEW_ACL: acls.create_acls,
             FormPath.DELETE_ACL: acls.delete_acl,
             FormPath.NEW_USER: users.create_user,
@@ -157,7 +160,7 @@ class ConsolePages:
         )
         return HttpResponse(page.status, HTML_CONTENT_TYPE, body, CONTENT_SECURITY_POLICY)
 
-    async def _read_overview_page(self, page: PageContext) -> PageRenderers:
+    async def _read_overview_page(self, page: PageContext, template: str = "overview.html") -> PageRenderers:
         components, user = self._components, page.user
         inventory = await resources.gather_inventory(page)
         request_errors, cluster_traffic = await asyncio.gather(gather_request_errors(page), gather_traffic(page))
@@ -188,7 +191,7 @@ class ConsolePages:
         )
         guide = read_connect_guide(page) if is_empty else None
         return PageRenderers(
-            lambda: page.render("overview.html", guide=guide, **overview._asdict()), lambda: truncate_overview(overview)
+            lambda: page.render(template, guide=guide, **overview._asdict()), lambda: truncate_overview(overview)
         )
 
 

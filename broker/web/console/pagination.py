@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
+from odradek.broker.metadata.topic_names import BROKER_STATE_TOPICS
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.web.console.model import GroupRow, TopicRow
 from odradek.broker.web.server import HttpError
@@ -19,7 +20,7 @@ SORT_CHUNK_ROWS = 1_000
 """Maximum number of rows per call to sorted(), so that no call holds the GIL for more than a millisecond."""
 MAX_SEARCH_LENGTH = 255
 MAX_PAGE = 100_000
-SEARCH_PARAM, SORT_PARAM, PAGE_PARAM = "q", "sort", "page"
+SEARCH_PARAM, SORT_PARAM, PAGE_PARAM, INTERNAL_PARAM = "q", "sort", "page", "internal"
 
 BAD_REQUEST = "400 Bad Request"
 
@@ -53,10 +54,17 @@ class ListQuery(NamedTuple):
     search: str = ""
     sort: str = ""
     page: int = 1
+    shows_internal: bool = False
+    """Whether a list of topics includes the internal ones."""
 
     def url(self, *, sort: str = "", page: int = 1) -> str:
         """Return a relative URL for a page of the same search, optionally in another sort order."""
-        params = {SEARCH_PARAM: self.search, SORT_PARAM: sort or self.sort, PAGE_PARAM: page if page > 1 else None}
+        params = {
+            SEARCH_PARAM: self.search,
+            SORT_PARAM: sort or self.sort,
+            PAGE_PARAM: page if page > 1 else None,
+            INTERNAL_PARAM: "true" if self.shows_internal else None,
+        }
         return "?" + urlencode({name: value for name, value in params.items() if value})
 
 
@@ -97,7 +105,9 @@ def parse_list_query(query_string: str, sort_keys: Mapping[str, SortKey]) -> Lis
     page = page.lstrip("0")
     if not (page.isascii() and page.isdigit() and 1 <= int(page[:9]) <= MAX_PAGE):
         raise HttpError(BAD_REQUEST, f"{PAGE_PARAM} must be an integer from 1 to {MAX_PAGE}")
-    return ListQuery(search=search.strip(), sort=sort, page=int(page))
+    return ListQuery(
+        search=search.strip(), sort=sort, page=int(page), shows_internal=params.get(INTERNAL_PARAM) == "true"
+    )
 
 
 def encode_path_segment(name: str) -> str:
@@ -151,6 +161,11 @@ def sorted_range(rows: Sequence[Row], key: SortKey, first: int, count: int) -> t
         sorted(rows[start : start + SORT_CHUNK_ROWS], key=key) for start in range(0, len(rows), SORT_CHUNK_ROWS)
     )
     return tuple(islice(merge(*sorted_chunks, key=key), first, first + count))
+
+
+def list_user_topics(rows: Iterable[TopicRow]) -> list[TopicRow]:
+    """Return the topics that are not internal."""
+    return [row for row in rows if row.name not in BROKER_STATE_TOPICS]
 
 
 def top_topics(rows: Sequence[TopicRow], count: int) -> tuple[TopicRow, ...]:

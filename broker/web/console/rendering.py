@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup
 
 from odradek.broker.web.console import charts, formatting, layout, pagination
 from odradek.broker.web.console.truncation import truncate_view
@@ -28,6 +29,20 @@ def add_path_prefix(html: str, prefix: str) -> str:
     for attribute in ("href", "src", "action") if prefix else ():
         html = html.replace(f' {attribute}="/', f' {attribute}="{prefix}/')
     return html
+
+
+def _render_time(time_ms: int) -> Markup:
+    return _to_time_element(formatting.format_timestamp(time_ms))
+
+
+def _render_record_timestamp(time_ms: int) -> str:
+    text = formatting.format_record_timestamp(time_ms)
+    return _to_time_element(text) if formatting.is_plausible_date(time_ms) else text
+
+
+def _to_time_element(utc_text: str) -> Markup:
+    """Mark up a date and time, so that live.js can show it in the browser's time zone."""
+    return Markup('<time datetime="{}Z">{} UTC</time>').format(utc_text.replace(" ", "T"), utc_text)
 
 
 def _sparkline_points(values: tuple[float, ...]) -> list[tuple[float, float]]:
@@ -63,8 +78,9 @@ ENVIRONMENT.filters.update(
     pluralize=formatting.pluralize,
     rate=formatting.format_rate,
     relative_to=formatting.format_relative_time,
-    record_timestamp=formatting.format_record_timestamp,
+    record_timestamp=_render_record_timestamp,
     sparkline_points=_sparkline_points,
+    time=_render_time,
     time_until=formatting.format_time_until,
     timestamp=formatting.format_timestamp,
 )

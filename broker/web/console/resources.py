@@ -28,6 +28,7 @@ from odradek.broker.web.console.pagination import (
     TOPIC_SORT_KEYS,
     ListQuery,
     ResultPage,
+    list_user_topics,
     paginate,
     parse_list_query,
     parse_params,
@@ -107,13 +108,17 @@ async def show_topics(page: PageContext) -> PageRenderers:
     broker = read_broker_summary(page.components, page.user)
 
     def result_page() -> ResultPage[TopicRow]:
-        return paginate(merge_topics(own_rows, *results.values()), query, TOPIC_SORT_KEYS, lambda row: row.name)
+        rows = merge_topics(own_rows, *results.values())
+        return paginate(
+            rows if query.shows_internal else list_user_topics(rows), query, TOPIC_SORT_KEYS, lambda row: row.name
+        )
 
     return PageRenderers(
         lambda: page.render(
             "topics.html",
             broker=broker,
             page=result_page(),
+            internal_count=len(own_rows) - len(list_user_topics(own_rows)),
             missing_brokers=missing_brokers,
             has_actions=page.user.has_data_access,
         ),

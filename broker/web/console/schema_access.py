@@ -22,10 +22,10 @@ PROCESS_TIMEOUT_S = 15.0
 class SchemaAccess:
     """The registry and the schema processes for one HTTP request. Failures and timeouts raise SchemaError."""
 
-    def __init__(self, services: SchemaServices, user: HttpUser) -> None:
+    def __init__(self, services: SchemaServices, user: HttpUser, registry_time_s: float | None = None) -> None:
         self._services = services
         self._user = user
-        self._remaining_s = REGISTRY_TIME_S
+        self._remaining_s = registry_time_s or REGISTRY_TIME_S
         self._time_slice = TimeSlice()
 
     @property
@@ -53,10 +53,15 @@ class SchemaAccess:
             self._remaining_s -= loop_time_s() - start_s
 
 
-def open_schemas(page: PageContext) -> SchemaAccess | None:
+def open_schemas(page: PageContext, registry_time_s: float | None = None) -> SchemaAccess | None:
     """Return the access for a page's user, or None if the broker has no registry."""
     services = page.components.schemas
-    return None if services is None else SchemaAccess(services, page.user)
+    return None if services is None else SchemaAccess(services, page.user, registry_time_s)
+
+
+def is_registry_writable(page: PageContext) -> bool:
+    """Return whether the registry is the built-in one. The broker only reads from an external registry."""
+    return bool(page.components.config.schema_registry_listener)
 
 
 async def find_subjects(page: PageContext, timeout_s: float | None = None) -> dict[str, str]:

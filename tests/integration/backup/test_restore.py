@@ -179,7 +179,7 @@ def test_directories_are_kept_or_merged(broker_factory: BrokerFactory, tmp_path:
 
 def test_time_of_the_last_stored_backup_survives_a_restart(broker_factory: BrokerFactory, tmp_path: Path) -> None:
     broker = broker_factory()
-    assert read_last_backup_s(broker) == 0 and 'id="last-backup">never<' in broker.http_get("/")
+    assert read_last_backup_s(broker) == 0 and 'id="last-backup">never<' in broker.http_get("/broker")
     back_up(broker, tmp_path / "backup.tar")
     time_ms = cli.run_json("backup", "verify", str(tmp_path / "backup.tar"))["timeMs"]
     with pytest.raises(AssertionError, match="cannot write /dev/full"):
@@ -187,7 +187,7 @@ def test_time_of_the_last_stored_backup_survives_a_restart(broker_factory: Broke
     broker.kill()
     broker.start()
     assert read_last_backup_s(broker) == time_ms / 1000
-    assert time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(time_ms // 1000)) in broker.http_get("/")
+    assert time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(time_ms // 1000)) in broker.http_get("/broker")
 
 
 # --- damaged and hostile archives

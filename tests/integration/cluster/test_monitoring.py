@@ -125,7 +125,7 @@ def test_console_shows_the_cluster(cluster: Cluster) -> None:
         return len(rates) == 3 and traffic["totals"][3]["values"][-1] == sum(rates) > 0
 
     eventually(has_total_of_all_brokers, timeout_s=TIMEOUT_S, interval_s=0.5)
-    assert 'id="brokers-table"' in cluster[2].http_get("/")
+    assert 'id="brokers-table"' in cluster[2].http_get("/broker")
     page = cluster[2].http_get("/topics/t")
     assert "on broker" not in page and ">offline<" not in page
 
@@ -194,7 +194,7 @@ def test_database_outage_is_reported(cluster_factory: ClusterFactory) -> None:
         assert values(cluster, "odradek_cluster_postgres_available") == values(cluster, ACTIVE_CONTROLLERS) == [0]
         assert "PostgreSQL" in cluster[1].http_get("/healthz")
         assert status(cluster, 1)["broker"]["health"]["level"] == "error"
-        assert ">expired<" in cluster[1].http_get("/")
+        assert ">expired<" in cluster[1].http_get("/broker")
     finally:
         postgres.query(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
     eventually(lambda: values(cluster, ACTIVE_CONTROLLERS) == [1], timeout_s=TIMEOUT_S)

@@ -10,6 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from typing import Any
+from urllib.parse import urlencode
+from urllib.request import Request, urlopen
 
 from odradek.broker.security.acl import TOPIC_WRITE
 from tests.support.brokers.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, Cluster, ClusterFactory
@@ -103,6 +105,7 @@ def test_registrations_survive_leader_changes(cluster_factory: ClusterFactory) -
     register_during_failovers(cluster, registry)
     move_offloaded_records(cluster, registry)
     check_forwarded_acls(cluster, registry)
+    register_in_every_console(cluster, registry)
     check_other_registry_blocks_writes(cluster, registry)
     for via in cluster.brokers:
         registry.check(via)
@@ -163,6 +166,21 @@ def check_forwarded_acls(cluster: Cluster, registry: Registry) -> None:
         assert registry.request(via, "GET /subjects", user="alice") == (200, ["own"])
         assert registry.request(via, f"GET /schemas/ids/{registry.ids['moved']}", user="alice")[0] == 404
         assert registry.request(via, "POST /subjects/own/versions", referrer, "alice")[0] == 403
+
+
+def register_in_every_console(cluster: Cluster, registry: Registry) -> None:
+    def submit(via: int, **fields: str) -> str:
+        url = f"http://{cluster[via].host}:{cluster[via].http_port}"
+        body = urlencode({"subject": f"console{via}", "type": "AVRO", **fields}).encode()
+        headers = {"Authorization": basic("admin", "secret"), "Origin": url}
+        with urlopen(Request(f"{url}/new-schema", body, headers), timeout=TIMEOUT_S) as response:
+            return response.read().decode()
+
+    for via in cluster.brokers:  # a leader can still move after the failovers
+        eventually(partial(submit, via, **build_schema(f"console{via}")), timeout_s=TIMEOUT_S)
+        assert registry.request(via, f"GET /subjects/console{via}/versions") == (200, [1])
+        checked = eventually(partial(submit, via, schema='"int"', check="yes"), timeout_s=TIMEOUT_S)
+        assert 'class="banner error" id="check"' in checked
 
 
 def check_other_registry_blocks_writes(cluster: Cluster, registry: Registry) -> None:

@@ -31,6 +31,7 @@ _QUERIES = {
     PagePath.SCHEMA: {"subject": SUBJECT},
     FormPath.RESET_OFFSETS: {"strategy": "latest"},
     FormPath.DELETE_RECORDS: {"strategy": "offset", "value": 3},
+    FormPath.NEW_SCHEMA: {"subject": SUBJECT},
     FormPath.USER: {"name": ACCOUNT},
     FormPath.DELETE_USER: {"name": ACCOUNT},
 }

@@ -60,7 +60,7 @@ def capture(url: str) -> bytes:
         browser = playwright.chromium.launch(executable_path=executable, args=["--font-render-hinting=none"])
         page = browser.new_page(viewport={"width": WIDTH, "height": 2000})
         page.goto(url)
-        height = page.locator("#request-errors").bounding_box()["y"] - 8
+        height = page.locator("#topics").bounding_box()["y"] - 8
         clip = {"x": 0, "y": 0, "width": WIDTH, "height": height, "scale": 1.5}
         session = page.context.new_cdp_session(page)
         return base64.b64decode(session.send("Page.captureScreenshot", {"format": "webp", "clip": clip})["data"])

@@ -35,6 +35,7 @@ pytestmark = pytest.mark.browser
 
 PAGES = (
     "/",
+    "/broker",
     "/topics",
     "/groups",
     "/topics/orders",
@@ -75,7 +76,7 @@ def test_topic_values_match_admin_api(page: Page, url: str, populated_broker: Br
     page.goto(url + "/topics")
     topics = table(page, "topics")
     described = admin.list_topics(timeout=10).topics
-    assert topics.keys() == described.keys()
+    assert topics.keys() == described.keys() - {"__consumer_offsets"}
     for name, count in RECORDS.items():
         assert topics[name]["Records"] == str(count)
         assert topics[name]["Partitions"] == str(len(described[name].partitions))
@@ -86,6 +87,55 @@ def test_topic_values_match_admin_api(page: Page, url: str, populated_broker: Br
     sizes = sum(path.stat().st_size for path in Path(populated_broker.directory).glob("d?/orders-*/*.log"))
     page.goto(url + "/topics?q=order")
     assert table(page, "topics")["orders"]["Size"] == f"{sizes / 1024:.1f}\u00a0KiB"
+
+
+def test_internal_topics_are_shown_only_on_request(page: Page, url: str) -> None:
+    internal = page.get_by_role("link", name="__consumer_offsets")
+    page.goto(url)
+    expect(page.locator("#topics")).to_contain_text("4 topics, 11 partitions")
+    expect(internal).to_have_count(0)
+    page.goto(url + "/topics")
+    page.get_by_role("link", name="Show 1 internal topic").click()
+    page.wait_for_url(re.compile("internal=true"))
+    page.get_by_role("link", name="Size").click()
+    page.wait_for_url(re.compile("sort=size"))
+    page.fill("#search", "offsets")
+    page.get_by_role("button", name="Search").click()
+    expect(page.locator("#topics-table tbody a")).to_have_text(["__consumer_offsets"])
+    page.get_by_role("link", name="Hide 1 internal topic").click()
+    expect(internal).to_have_count(0)
+
+
+@pytest.mark.parametrize("page", [{"timezone_id": "America/St_Johns"}], ids=["newfoundland"], indirect=True)
+def test_local_times_are_remembered_and_can_be_entered(page: Page, console: list[str], broker: BrokerProcess) -> None:
+    utc = ["2025-01-01 01:00:00.250 UTC", "2025-07-01 12:00:00.000 UTC"]
+    local = ["2024-12-31 21:30:00.250-03:30", "2025-07-01 09:30:00.000-02:30"]
+    has_offset = re.compile(r":\d\d-0[23]:30$")
+    broker.start()
+    with broker.connect() as client:
+        client.create_topic("t", retention_ms="-1")
+    url, times = base_url(broker) + "/topics/t", page.locator(".record-time")
+    for timestamp in (utc[0], local[1]):
+        page.goto(url + "/produce")
+        page.fill("#timestamp", timestamp)
+        page.get_by_role("button", name="Produce record").click()
+        expect(page.get_by_role("link", name="View the record")).to_be_visible()
+    page.goto(url + "/records?start=oldest")
+    expect(times).to_have_text(utc)
+    page.locator("#time-zone").click()
+    expect(times).to_have_text(local)
+
+    page.goto(url + "/retention")
+    page.evaluate(f"document.title = 'stale'; {REFRESH_NOW}")
+    expect(page).not_to_have_title("stale")
+    expect(page.locator("footer time")).to_have_text(has_offset)
+    expect(page.locator("time[title]").first).to_have_attribute("title", has_offset)
+
+    page.goto(url + "/records?start=oldest")
+    page.locator("#time-zone").click()
+    page.reload()
+    expect(times).to_have_text(utc)
+    assert console == []
 
 
 def test_group_state_and_lag_match_admin_api(page: Page, url: str, populated_broker: BrokerProcess) -> None:
@@ -234,6 +284,7 @@ def test_offline_log_dir_is_reported(page: Page, broker: BrokerProcess) -> None:
     assert f"Log directory {log_dir} is offline: log directory {log_dir} was removed or replaced" in summary
     assert re.search(r"t-\d, t-\d cannot be served", summary)
     assert "Error:" in summary
+    page.goto(base_url(broker) + "/broker")
     state = table(page, "log-dirs")[str(log_dir)]["State"]
     assert state == f"offline log directory {log_dir} was removed or replaced"
     assert "log directory offline" in text(page, "#recent-logs")
@@ -258,6 +309,8 @@ def test_startup_progress_is_shown(page: Page, console: list[str], broker: Broke
     reload_until(page, base_url(broker), lambda: "log recovery" in text(page, "#health-summary"), "log recovery phase")
     assert text(page, "h1") == "Starting"
     assert "Not serving clients. Current phase: log recovery." in text(page)
+    page.get_by_role("link", name="See the progress").click()
+    page.wait_for_url("**/broker")
     assert re.search(r"d1: \d of 8 logs", table(page, "jobs")["Loading logs"]["Details"])
     assert page.evaluate("document.querySelector('#jobs progress').value") < 1
     assert console == []
@@ -282,6 +335,7 @@ def test_sparklines_and_progress_bars_have_labels(page: Page, url: str) -> None:
     assert all(
         re.fullmatch(r".+ over the last (\d+ min )?\d+ s: now .+/s, between .+/s and .+/s", name) for name in names
     )
+    page.goto(url + "/broker")
     assert all("of the file system used" in name for name in aria_labels(page, "#log-dirs progress"))
 
 

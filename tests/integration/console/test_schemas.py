@@ -19,12 +19,13 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from odradek.broker.client.record_json import record_from_json
-from odradek.broker.security.acl import TOPIC_READ
+from odradek.broker.security.acl import TOPIC_READ, TOPIC_WRITE
 from tests.integration.console.deployments import USER, Deployment, secure
 from tests.integration.console.dom_queries import OVERFLOWING
 from tests.integration.console.test_browser import PHONE, check_text_contrast_in_light_and_dark_mode
 from tests.support.brokers.process import BrokerProcess, is_reference_run
 from tests.support.clients.http_client import decode_page
+from tests.support.clients.raw_client import eventually
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
@@ -80,6 +81,10 @@ class Site(Deployment):
     def produce(self, topic: str, **fields: str) -> None:
         body = urlencode({"key_format": "schema", "value_format": "schema", **fields}).encode()
         self.send(f"{self.url}/topics/{topic}/produce", body, Origin=self.url)
+
+    def submit_schema(self, subject: str, user: str = "admin", origin: str = "", **fields: str) -> str:
+        body = urlencode({"subject": subject, "type": "AVRO", "schema": '"int"', **fields}).encode()
+        return self.send(f"{self.url}/new-schema", body, user, Origin=origin or self.url).decode()
 
     def add_records(self) -> None:
         values = [serialize(self.ids["orders-value"], order_schema(CUSTOMER), order(n)) for n in range(60)]
@@ -297,9 +302,11 @@ def test_record_links_to_a_deleted_schema(built_in: Site) -> None:
 def test_schemas_need_data_access(broker: BrokerProcess) -> None:
     broker.properties |= {"odradek.schema.registry.listener": "127.0.0.1:0", "odradek.http.data.access": "disabled"}
     broker.start()
-    for path in ("/schemas", "/schema"):
+    for path in ("/schemas", "/schema", "/new-schema"):
         with pytest.raises(HTTPError, match="403"):
             Site([broker], is_secured=False).get(path, id=1)
+    with pytest.raises(HTTPError, match="403"):
+        Site([broker], is_secured=False).submit_schema("denied")
 
 
 @pytest.mark.parametrize(
@@ -363,3 +370,62 @@ def test_produce_search_and_follow_the_schema(built_in: Site, browser: Browser) 
             page.goto(path)
             assert page.evaluate(OVERFLOWING) == [], path
             check_text_contrast_in_light_and_dark_mode(page)
+
+
+def test_schema_is_checked_and_registered(built_in: Site, browser: Browser) -> None:
+    with browser.new_context(base_url=built_in.url, extra_http_headers=built_in.login_headers("admin")) as context:
+        page = context.new_page()
+        check, register = (page.get_by_role("button", name=name) for name in ("Check compatibility", "Register schema"))
+        page.goto("/schemas")
+        page.get_by_role("link", name="New schema").click()
+        page.fill("#subject", "invoices-value")
+        page.fill("#schema", json.dumps(first := order_schema(id_type="int") | {"doc": f"</textarea>{MARKUP}"}))
+        page.fill("#references", "Customer=shared.Customer:1")
+        check.click()
+        expect(page.locator("#check.ok")).to_contain_text("subject is new")
+        assert "invoices-value" not in built_in.get("/schemas")
+        register.click()
+
+        page.get_by_role("link", name="New version").click()
+        expect(page.locator("textarea#references")).to_have_value("Customer=shared.Customer:1")
+        assert json.loads(page.input_value("#schema")) == first
+        page.fill("#schema", json.dumps(order_schema(id_type="boolean")))
+        check.click()
+        expect(page.locator("#check.error li").first).to_contain_text("boolean", ignore_case=True)
+        register.click()
+        expect(page.get_by_role("alert")).to_contain_text("boolean", ignore_case=True)
+        page.fill("#schema", json.dumps(first | order_schema(id_type="long")))
+        check.click()
+        expect(page.locator("#check.ok")).to_contain_text("BACKWARD")
+        register.click()
+        expect(page.locator("#changes-title")).to_have_text("Changes from version 1 to 2")
+
+
+def test_registration_is_authorized_and_audited(built_in: Site) -> None:
+    site, subject = built_in, "orders.audited-value"
+    assert "CLASSIFIED" not in site.get("/new-schema", USER, subject="private-value")
+    assert 'id="check"' in site.submit_schema(subject, USER, check="yes")
+    with pytest.raises(HTTPError, match="403"):
+        site.submit_schema(subject, origin="https://evil.example")
+    for name, user, fields in (
+        (subject, USER, {}),
+        ("private-value", USER, {"check": "yes"}),
+        (subject, "admin", {"schema": "{"}),
+        (subject, "admin", {"type": "XML"}),
+        (subject, "admin", {"references": "Customer"}),
+        ("..", "admin", {}),
+    ):
+        with pytest.raises(HTTPError, match="422"):
+            site.submit_schema(name, user, **fields)
+    assert subject not in site.get("/schemas")
+    site.allow("orders.audited", TOPIC_WRITE)
+    site.submit_schema(subject, USER)
+    assert subject in site.get("/schemas")
+    eventually(lambda: re.search(f"action succeeded.*register_schema.*{USER}.*{subject}", site.nodes[0].log_text()))
+
+
+def test_external_registry_is_read_only(external: Site) -> None:
+    assert "/new-schema" not in external.get("/schemas") + external.get("/schema", subject="orders-key")
+    assert "<form" not in external.get("/new-schema")
+    with pytest.raises(HTTPError, match="422"):
+        external.submit_schema("external-value")

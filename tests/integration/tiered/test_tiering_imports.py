@@ -25,7 +25,7 @@ def test_tiering_modules_are_imported_only_if_enabled(broker_factory: BrokerFact
         assert client.fetch_all("plain")
         assert client.start_offset("plain") == 0
     assert ("odradek_remote_" in broker.http_get("/metrics")) == is_enabled
-    assert ("Tiered storage" in broker.http_get("/")) == is_enabled
+    assert ("Tiered storage" in broker.http_get("/broker")) == is_enabled
     assert broker.http_get("/healthz").strip() == "ok"
     assert broker.stop() == 0
     assert bool(TIERING_MODULES.findall(broker.log_text())) == is_enabled

@@ -74,7 +74,7 @@ class Form(dict[str, str]):
     def get_time_ms(self, field: str) -> int:
         """Return an ISO 8601 time (UTC by default) or a number as epoch milliseconds, or raise FormError."""
         text = self.get_text(field)
-        time_ms = int(text) if text.isdecimal() else parse_iso_datetime_ms(text)
+        time_ms = int(text) if text.isdecimal() else parse_iso_datetime_ms(text.removesuffix(" UTC"))
         if time_ms is None or not 0 <= time_ms <= INT64_MAX:
             raise FormError("Enter a time such as 2025-03-01 14:30:00, or milliseconds since 1970.", field)
         return time_ms
@@ -102,12 +102,12 @@ def _parse_form(data: bytes) -> Form:
 async def handle_form(
     page: PageContext,
     form: Form,
-    submit: Callable[[], Awaitable[HttpResponse]],
+    submit: Callable[[], Awaitable[PageRenderers | HttpResponse]],
     template: str,
     error: FormError | None = None,
     **variables: object,
 ) -> PageRenderers | HttpResponse:
-    """Return the redirect from `submit` for a POST request. Otherwise, or if that fails, show the form.
+    """Return the result of `submit` for a POST request. Otherwise, or if that fails, show the form.
 
     The template also receives `name`, `form` and `error` (from `submit`, or else the argument).
     """

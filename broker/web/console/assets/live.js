@@ -14,12 +14,53 @@
   });
 })();
 
+// Shows the times below an element in UTC or in the browser's zone. A local time includes its offset, so it can be pasted
+// into a form. A relative time, such as "5 min ago", has the absolute time in its title.
+const applyTimeZone = (() => {
+  const STORAGE_KEY = "odradek.timeZone";
+  const button = document.getElementById("time-zone");
+  let isLocal = false;
+
+  function format(isoTime) {
+    const date = new Date(isoTime);
+    const offsetMs = isLocal ? -date.getTimezoneOffset() * 60000 : 0;
+    const text = new Date(date.getTime() + offsetMs).toISOString().replace("T", " ");
+    const offset = (offsetMs < 0 ? "-" : "+") + new Date(Math.abs(offsetMs)).toISOString().slice(11, 16);
+    return text.replace(isoTime.includes(".") ? "Z" : ".000Z", isLocal ? offset : " UTC");
+  }
+
+  function apply(root) {
+    for (const time of root.querySelectorAll("time")) time[time.title ? "title" : "textContent"] = format(time.dateTime);
+  }
+
+  function select(zone) {
+    isLocal = zone === "local";
+    button.textContent = isLocal ? "Times: local" : "Times: UTC";
+    apply(document);
+  }
+
+  // If the browser blocks the storage, the choice lasts only as long as the page.
+  try {
+    select(localStorage.getItem(STORAGE_KEY));
+  } catch {}
+  button.hidden = false;
+  button.addEventListener("click", () => {
+    const zone = isLocal ? "UTC" : "local";
+    select(zone);
+    try {
+      localStorage.setItem(STORAGE_KEY, zone);
+    } catch {}
+  });
+  return apply;
+})();
+
 // Expands a row of the record list with parts of the record's own page.
 (() => {
   async function loadDetails(url) {
     const response = await fetch(url, { headers: { Accept: "text/html" } });
     const main = new DOMParser().parseFromString(await response.text(), "text/html").querySelector("main");
     if (!response.ok) return [main.querySelector("#reason").textContent];
+    applyTimeZone(main);
     const parts = ["#value", "#key", "#headers", "#record .banner", ".record-links"].flatMap((name) => main.querySelector(name) ?? []);
     for (const link of main.querySelectorAll("a")) link.href = new URL(link.getAttribute("href"), url);
     // Several rows can be open, and ids and landmarks must be unique.
@@ -125,6 +166,7 @@ addEventListener("click", ({ target }) => {
       const response = await fetch(region?.dataset.refreshUrl ?? location.href, { headers: { Accept: "text/html" } });
       if (!response.ok) throw new Error(await response.text());
       const page = new DOMParser().parseFromString(await response.text(), "text/html");
+      applyTimeZone(page);
       document.title = page.title;
       for (const selector of [region ? "[data-refresh-url]" : "main", "footer"]) {
         patch(document.querySelector(selector), page.querySelector(selector));

@@ -31,6 +31,15 @@ def format_schema(schema: SchemaDefinition) -> Listing:
     return Listing(tokens) if tokens else _truncate([("", schema.text)])
 
 
+def format_for_editing(schema: SchemaDefinition) -> str:
+    """Return the whole text of a schema. JSON is indented, unless the escapes of a listing would change its value."""
+    indented = "".join(text for _, text in format_schema(schema).tokens)
+    with suppress(ValueError, RecursionError):
+        if json.loads(indented) == json.loads(schema.text):
+            return indented
+    return schema.text
+
+
 def compare_schemas(old: SchemaDefinition, new: SchemaDefinition) -> Listing:
     """Return the lines of a unified diff of the types, references and texts, or raise SchemaError."""
     lines = islice(unified_diff(_split(old), _split(new), n=CONTEXT_LINES, lineterm=""), 2, None)  # without file names

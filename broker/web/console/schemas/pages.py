@@ -16,7 +16,7 @@ from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import BAD_REQUEST, KEEP_ORDER, paginate, parse_list_query, parse_params
 from odradek.broker.web.console.records.query import parse_number
-from odradek.broker.web.console.schema_access import open_schemas
+from odradek.broker.web.console.schema_access import is_registry_writable, open_schemas
 from odradek.broker.web.console.schemas.listing import compare_schemas, format_schema
 from odradek.broker.web.policy import require_data_access
 from odradek.broker.web.server import HttpError
@@ -39,7 +39,8 @@ async def show_subjects(page: PageContext) -> PageRenderers:
         subjects = await access.registry.list_subjects(MAX_SUBJECT_LIST_BYTES)
     page.reserve_memory(subjects)
     result = await page.run_in_executor(lambda: paginate(subjects, query, KEEP_ORDER, str))
-    return page.page("schemas.html", page=result, topics=[_find_topic(page, subject) for subject in result.rows])
+    topics = [_find_topic(page, subject) for subject in result.rows]
+    return page.page("schemas.html", page=result, topics=topics, has_actions=is_registry_writable(page))
 
 
 async def show_schema(page: PageContext) -> PageRenderers:
@@ -74,6 +75,7 @@ async def show_schema(page: PageContext) -> PageRenderers:
     return page.page(
         "schema.html",
         shown=shown,
+        has_actions=is_registry_writable(page),
         is_deleted=may_list and shown.version not in versions,
         topic=_find_topic(page, shown.subject),
         versions=sorted({*versions[:1], *nearby, *versions[-1:]}),

@@ -106,7 +106,8 @@ async def test_the_console_shows_remote_state_according_to_acls(tmp_path: Path) 
     ):
         user = security.create_user(*acls, principal=principal)
         assert len(read_broker_summary(status.context, user).health.issues) == issue_count
-        page = (await status.pages.handle(HttpRequest("/", "", "text/html", user=user))).body.decode()
+        requests = [HttpRequest(path, "", "text/html", user=user) for path in ("/", "/broker")]
+        page = "".join([(await status.pages.handle(request)).body.decode() for request in requests])
         assert ("secret" in page, format_bytes(333) in page) == (principal == "User:admin",) * 2
         assert (remote.store.url in page) == bool(issue_count)
         assert format_bytes(total) in page

@@ -110,3 +110,12 @@ async def test_sampling_many_topics_yields_to_event_loop(
     await harness.take_sample(5)
     assert other_work.is_set()
     assert harness.sampler.history[-1].bytes_in == pytest.approx(3 / 5)
+
+
+async def test_traffic_excludes_internal_topics(harness: SamplerHarness) -> None:
+    internal = ("__consumer_offsets", "__transaction_state", "__share_group_state", "__remote_log_metadata", "_schemas")
+    for topic in (*internal, "_orders"):
+        stats = harness.add_topic(topic)
+        stats.messages_in, stats.bytes_in, stats.bytes_out = 1, 20, 30
+    await harness.take_sample(1)
+    assert harness.sampler.history[-1][:3] == harness.sampler.topic_rates("_schemas") == (1, 20, 30)

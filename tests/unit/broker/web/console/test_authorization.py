@@ -41,7 +41,7 @@ OWN_RESOURCES = (create_acl(TOPIC_READ, "own*"), create_acl(GROUP_DESCRIBE, "own
 CLUSTER = create_acl(CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME)
 WILDCARDS = tuple(create_acl(each, "*") for each in (TOPIC_DESCRIBE, GROUP_DESCRIBE, TRANSACTIONAL_ID_DESCRIBE))
 TARGETS = (
-    *("/", "/topics", "/topics?q=secret", "/topics/own", "/topics/secret"),
+    *("/", "/broker", "/topics", "/topics?q=secret", "/topics/own", "/topics/secret"),
     *("/groups", "/groups?q=secret", "/groups/own", "/groups/secret"),
 )
 
@@ -122,7 +122,7 @@ async def test_user_who_may_describe_everything_sees_everything(
 ) -> None:
     add_secret_resources(harness, security)
     user = security.create_user(CLUSTER, *WILDCARDS, principal=principal)
-    page = await get(harness, user, "/")
+    page = await get(harness, user, "/") + await get(harness, user, "/broker")
     for text in ("/topics/secret", "/groups/secret", "slow partition", "bad batch", "User:eve", "wrong", "CN=broker"):
         assert text in page
     assert f"Logged in as {principal}" in page
@@ -204,7 +204,7 @@ async def test_growing_state_is_explained_only_to_users_who_may_describe_everyth
     for acls, is_shown in (((CLUSTER, *WILDCARDS), True), ((CLUSTER, *WILDCARDS[:2]), False), (WILDCARDS, False)):
         user = security.create_user(*acls)
         summary = json.loads(await get(harness, user, "/", "application/json"))["limits"]
-        page = await get(harness, user, "/")
+        page = await get(harness, user, "/broker")
         section = page.partition('id="state-growth"')[2].partition("<table")[0]
         assert "<b>" not in page and (kind.value in section) == is_shown
         for text in expected:

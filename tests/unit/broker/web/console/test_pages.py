@@ -14,6 +14,7 @@ import pytest
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.web.console.pagination import ROWS_PER_PAGE
 from odradek.broker.web.console.readers.activity import MAX_SHOWN_LOG_DIR_MOVES
 from odradek.broker.web.console.readers.groups import MAX_SHOWN_MEMBERS
@@ -86,12 +87,13 @@ async def test_empty_broker_shows_placeholders(harness: StatusHarness) -> None:
     document = await get_page(harness, "/")
     for text in ("Running", "No problems detected.", "no samples yet", "No topics yet.", "No groups yet."):
         assert text in document.text
+    assert "Running · node 1 · Odradek" in document.text
+    document = await get_page(harness, "/broker")
     assert "None since startup." in document.text
     assert "Active log directory moves" not in document.text
-    assert "Running · node 1 · Odradek" in document.text
 
 
-async def test_overview_shows_all_sections(harness: StatusHarness) -> None:
+async def test_overview_shows_user_data_and_broker_page_shows_internals(harness: StatusHarness) -> None:
     harness.host.create("orders", partitions=2).append(build_batch([(None, b"x")] * 5, timestamp=NOW_MS))
     harness.groups.add(ConsumerGroup("billing"), {"orders": {0: 2}})
     harness.moves.append(fake_move(harness.host))
@@ -102,20 +104,24 @@ async def test_overview_shows_all_sections(harness: StatusHarness) -> None:
     logging.getLogger("odradek.broker.x").warning("slow disk=%s", "/a")
     document = await get_page(harness, "/")
     assert {"/topics/orders", "/groups/billing", "/topics", "/groups", "/metrics", "/status.json"} <= document.links()
+    assert "1 topic, 2 partitions" in document.text
+    assert len([svg for svg in document.find_all("svg") if svg.get("role") == "img"]) == 5
+    sections = [section["id"] for section in document.find_all("section") if "id" in section]
+    assert sections == ["traffic", "topics", "groups", "request-errors"]
+    document = await get_page(harness, "/broker")
     for text in (
-        "1 topic, 2 partitions",
+        "Memory budget",
         "slow disk=/a",
         "Active log directory moves",
-        "3 open connections, event loop utilization 0 %",
+        "Open connections 3 Event loop utilization 0 %",
     ):
         assert text in document.text
     labels = [attributes["aria-label"] for attributes in document.find_all("progress")]
     assert "25\u00a0% of t-0 copied" in labels
     assert "Retention: 50\u00a0% done" in labels
-    assert len([svg for svg in document.find_all("svg") if svg.get("role") == "img"]) == 5
 
 
-@pytest.mark.parametrize("path", ["/", "/topics", "/groups", "/topics/orders", "/groups/g"])
+@pytest.mark.parametrize("path", ["/", "/broker", "/topics", "/groups", "/topics/orders", "/groups/g"])
 async def test_pages_have_accessible_structure(harness: StatusHarness, path: str) -> None:
     harness.host.create("orders")
     harness.groups.add(ConsumerGroup("g"), {"orders": {0: 0}})
@@ -170,6 +176,7 @@ async def test_client_supplied_names_are_escaped(harness: StatusHarness) -> None
         await get_page(harness, "/groups"),
         await get_page(harness, "/groups", "q=%3Cscript%3E"),
         await get_page(harness, link),
+        await get_page(harness, "/broker"),
     ]
     for document in pages:
         assert XSS_PAYLOAD in document.text
@@ -191,7 +198,7 @@ async def test_health_issues_appear_on_every_page(harness: StatusHarness) -> Non
     harness.host.manager.handle_log_dir_failure(log_dir, StorageFailure("no such device", log_dir.path))
     overview = await get_page(harness, "/")
     assert f"Error: Log directory {log_dir.path} is offline: no such device" in overview.text
-    assert f"{log_dir.path} offline no such device" in overview.text
+    assert f"{log_dir.path} offline no such device" in (await get_page(harness, "/broker")).text
     assert "Running with errors · node 1 · Odradek" in overview.text
     assert "1 problem." in (await get_page(harness, "/topics")).text
 
@@ -303,7 +310,7 @@ async def test_truncated_lists_report_omitted_rows(harness: StatusHarness) -> No
     harness.groups.add(group)
     harness.moves += [fake_move(harness.host)] * (MAX_SHOWN_LOG_DIR_MOVES + 2)
     assert "and 3 more" in (await get_page(harness, "/groups/g")).text
-    assert "and 2 more" in (await get_page(harness, "/")).text
+    assert "and 2 more" in (await get_page(harness, "/broker")).text
 
 
 async def test_pages_are_available_as_json(harness: StatusHarness) -> None:
@@ -344,3 +351,13 @@ async def test_large_view_counts_as_response_memory(harness: StatusHarness) -> N
         await get_page(harness, "/groups")
     await get_page(harness, "/groups/1")
     assert (limit.used, limit.hit_count) == (0, 1)
+
+
+async def test_transaction_markers_do_not_count_as_records_in(harness: StatusHarness) -> None:
+    partition = harness.host.create("orders")
+    partition.append(build_batch([(None, b"x")] * 5, timestamp=NOW_MS))
+    partition.append_marker(TransactionMarker(7, 0, is_commit=True, coordinator_epoch=0, transaction_version=1))
+    harness.host.clock.wall_ms += 5000
+    await harness.context.sampler.take_sample()
+    assert json.loads((await get(harness, "/status.json")).body)["traffic"][0]["values"] == [1]
+    assert partition.stats.messages_in == 6  # Kafka's metric counts the marker
