@@ -127,8 +127,9 @@ def test_metrics_console_and_verify(broker_factory, macos: SimulatedMacOS):
     metrics = broker.http_get("/metrics")
     assert "\nodradek_memory_limit_bytes " in metrics
     assert "\nprocess_" not in metrics and "\nkafka_server_kafkaserver_linux_" not in metrics
-    for path in ("/", "/broker", "/topics/events", "/status.json"):
+    for path in ("/", "/topics/events", "/status.json"):
         assert "events" in broker.http_get(path)
+    assert 'id="log-dirs"' in broker.http_get("/broker")
     assert run_module(macos, "odradek", "verify", broker.data_directory).returncode == 2, "the directory is locked"
     assert broker.stop() == 0
     result = run_module(macos, "odradek", "verify", broker.data_directory)
