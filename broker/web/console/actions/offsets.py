@@ -65,7 +65,7 @@ class Group(NamedTuple):
     state: str
     offsets: dict[TopicPartition, int | None]
     """None if a share group has state for a partition but no start offset yet."""
-    rows: tuple[OffsetRow, ...]
+    rows: tuple[OffsetRow, ...] = ()
     """The partitions on the group's page, including some without an offset."""
 
     @property
