@@ -178,7 +178,12 @@ class MonitoredComponents:
         )
         self.lag_history = LagHistory(self.partitions, self.peer_offsets, self.clock, self.stats.limits.cache_bytes)
         self.lag_monitor = LagMonitor(
-            self.partitions, self.executors, self.clock, self.remote_timestamps, peers=self.peer_offsets
+            self.partitions,
+            self.executors,
+            self.clock,
+            self.remote_timestamps,
+            peers=self.peer_offsets,
+            history=self.lag_history,
         )
 
     def report_early_deletion(self, deletion: EarlyDeletion) -> None:
@@ -223,8 +228,8 @@ class MonitoredComponents:
     async def sample_lag(self) -> None:
         """Add a sample to `lag_history`, unless the coordinators have not started."""
         if (coordinators := self.get_coordinators()) is not None:
-            is_serving = not self.not_ready_reason
-            await self.lag_history.take_sample(coordinators.groups, coordinators.image, is_serving=is_serving)
+            await self.lag_history.take_sample(coordinators.groups, coordinators.image)
+        await self.partitions.fetch_positions.prune(self.socket_server.connection_ids)
 
     def find_service_problems(self) -> list[RemoteProblem]:
         """Return the faults of the object store and of the cluster's database, if this broker uses them."""

@@ -7,7 +7,7 @@ import logging
 import socket
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
@@ -532,6 +532,11 @@ class SocketServer:
         for connection in tuple(self._connections.values()):
             if connection.last_active <= idle_cutoff and not connection.is_waiting_for_broker():
                 connection.close()
+
+    @property
+    def connection_ids(self) -> Container[int]:
+        """A live view of the ids of the open connections."""
+        return self._connections.keys()
 
     def watch_connection(self, connection_id: int, on_close: Callable[[int], None]) -> bool:
         """Set the callback that receives a connection's id when it closes. Return False if it is already closed."""

@@ -15,6 +15,7 @@ from odradek.broker.metadata.image import (
     TopicImage,
 )
 from odradek.broker.partition.errors import LeaseExpired, NotLeader, PartitionError, PartitionOffline
+from odradek.broker.partition.fetch_positions import FetchPositions
 from odradek.broker.partition.log_budget import LogBudget
 from odradek.broker.partition.partition import BackgroundIo, DeliveryService, Partition
 from odradek.broker.partition.topic_stats import BrokerTopicStats
@@ -115,6 +116,7 @@ class PartitionManager:
         self._leaderless_epochs: dict[tuple[str, int], int] = {}
         self.failed_dirs: dict[TopicPartition, LogDir] = {}
         self.topic_stats = BrokerTopicStats()
+        self.fetch_positions = FetchPositions()
         self.find = self._hosted.get  # hot-path lookup: (topic, partition) -> Partition or None
         self.on_changed: Callable[[Partition], None] = lambda partition: None
         self.hosting = create_hosting(self)

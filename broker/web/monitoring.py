@@ -96,6 +96,7 @@ class MonitoringServer:
         self.port = await self._server.bind("odradek.http.listener", listener)
         if self._is_console_enabled:
             self._components.recent_logs.open()
+            self._components.partitions.fetch_positions.max_bytes = self._components.stats.limits.cache_bytes
             self._components.stats.request_errors = self._components.request_errors
             self._scheduler.schedule_periodic(
                 "status samples", SAMPLE_INTERVAL_MS, self._components.sampler.take_sample

@@ -116,6 +116,7 @@ MODULES = (
     "odradek.broker.network.send_queue",
     "odradek.broker.partition.acknowledgement",
     "odradek.broker.partition.admission",
+    "odradek.broker.partition.fetch_positions",
     "odradek.broker.partition.internal_log",
     "odradek.broker.partition.manager",
     "odradek.broker.partition.partition",

@@ -454,6 +454,8 @@ class _FetchReader:
                     return
                 partition = self._get_partition(cached)
             self._read_log(partition, cached, result)
+            if not self._is_debugging:
+                self._record_position(partition, cached.params.fetch_offset)
             cached.watch(partition)
         except (PartitionError, StorageError) as failure:
             self.bytes_read -= release_records(result)
@@ -467,6 +469,10 @@ class _FetchReader:
                     self._watch_opening(failure.done, cached)
                 elif partition is not None and isinstance(failure, _TRANSIENT_ERRORS):
                     cached.watch(partition)  # a download may succeed, or the lease return, during the wait
+
+    def _record_position(self, partition: Partition, offset: int) -> None:
+        context, positions = self._context, self._api.partitions.fetch_positions
+        positions.record(partition, offset, context.connection_id, context.client_id, context.client_host)
 
     def _watch_opening(self, opening: asyncio.Future[None], cached: CachedPartition) -> None:
         if opening not in self._openings:

@@ -144,7 +144,7 @@ def _to_join_request(request: JoinGroupRequest, context: RequestContext) -> Join
         rebalance_timeout_ms=request.rebalance_timeout_ms if has_rebalance_timeout else request.session_timeout_ms,
         protocol_type=request.protocol_type,
         protocols=_deduplicate_protocols(request),
-        reason=request.reason or "not provided",
+        reason=request.reason or "",
         requires_known_member_id=version >= FIRST_JOIN_VERSION_WITH_MEMBER_ID_REQUIRED,
         supports_skipping_assignment=version >= FIRST_JOIN_VERSION_WITH_SKIP_ASSIGNMENT,
         may_describe_topic=context.get_filter(TOPIC_DESCRIBE),

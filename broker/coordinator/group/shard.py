@@ -585,7 +585,7 @@ class GroupCoordinatorShard:
                 continue
             if isinstance(group, ClassicGroup) and group.pending_members:
                 continue
-            if not remaining_count:
+            if not remaining_count and group_id not in self._stats.rebalance_log.awaited_group_ids:
                 group_count += 1
                 yield from self._group_metadata_tombstones(group)
         if offset_count or group_count:

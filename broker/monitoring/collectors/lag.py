@@ -71,12 +71,12 @@ groups.gauge(
 )
 groups.gauge(
     "odradek_consumer_group_max_lag",
-    "Maximum kafka_consumergroup_lag of the group, including partitions not exported because of the series limit",
+    "Maximum kafka_consumergroup_lag of the group, including partitions without a commit or beyond the series limit",
     lambda row: row.snapshot.max_lags[row.position],
 )
 groups.gauge(
     "odradek_consumer_group_max_lag_seconds",
-    "Maximum odradek_consumer_group_lag_seconds of the group, including partitions not exported because of the "
+    "Maximum odradek_consumer_group_lag_seconds of the group, including partitions without a commit or beyond the "
     "series limit",
     lambda row: row.snapshot.max_lag_seconds[row.position],
 )

@@ -14,7 +14,7 @@ The end offset of a partition that another broker leads may be older than the co
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
@@ -23,6 +23,7 @@ from odradek.broker.coordinator.group.offsets import NO_OFFSET
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.monitoring.lag.history import LagHistory, TopicLagHistory
 from odradek.broker.monitoring.lag.selection import select_active_groups
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
@@ -108,13 +109,28 @@ class LagCollector:
         self._max_partition_rows = 0  # granted to the topics so far
         self.snapshot = LagSnapshot()
 
-    async def collect_groups(self, shards: list[GroupCoordinatorShard]) -> None:
+    async def collect_groups(self, shards: list[GroupCoordinatorShard], history: LagHistory | None) -> None:
         """Compute each group's offset lag and request the timestamps of its next unconsumed records."""
         async for shard, group in sliced(await self._select_groups(shards), self._time_slice):
             self._add_group(group)
             offsets = shard.offsets.get_group_offsets(group.group_id)
             if offsets:
                 await self._add_offsets(group, offsets)
+            for topic, series in history.topics(group.group_id).items() if history else ():
+                await self._add_uncommitted(topic, series, offsets.get(topic, ()))
+
+    async def _add_uncommitted(self, topic: str, series: TopicLagHistory, committed: Container[int]) -> None:
+        """Add the partitions without a commit to the maximum lag of the most recently added group.
+
+        If the start of the consumers is unknown, only the records that have arrived since they subscribed count.
+        """
+        if not series.stalled or (offsets := self._get_topic_offsets(topic)) is None:
+            return
+        async for index, stall in sliced(series.stalled.items(), self._time_slice):
+            is_uncommitted = stall.offset == NO_OFFSET and index not in committed
+            if is_uncommitted and index < len(offsets.end_offsets) and (end_offset := offsets.end_offsets[index]):
+                offset = max(series.initial_offsets.get(index, stall.end_offsets[0]), offsets.start_offsets[index])
+                self._add_lag(NO_ROW, offsets, index, offset, end_offset)
 
     async def _select_groups(self, shards: list[GroupCoordinatorShard]) -> list[tuple[GroupCoordinatorShard, AnyGroup]]:
         """Count all groups and select up to MAX_GROUPS to report."""
@@ -197,7 +213,7 @@ class LagCollector:
                 commit, end_offset = commits_by_partition.get(index), topic_offsets.end_offsets[index]
                 if commit is None:
                     self._add_partition_row(
-                        group_id, topic_name, topic_offsets.partition_labels[index], NO_OFFSET, NO_COMMIT_LAG, None
+                        group_id, topic_name, topic_offsets.partition_labels[index], NO_OFFSET, NO_COMMIT_LAG
                     )
                     continue
                 sum_committed += commit.offset
@@ -205,13 +221,17 @@ class LagCollector:
                     last_commit_ms = commit.commit_timestamp_ms
                 if end_offset is None:
                     self._add_partition_row(
-                        group_id, topic_name, topic_offsets.partition_labels[index], commit.offset, None, None
+                        group_id, topic_name, topic_offsets.partition_labels[index], commit.offset, None
                     )
                 else:
                     is_local = topic_offsets.partitions[index] is not None
                     lag_end_offset = end_offset if is_local else max(end_offset, commit.offset)
                     sum_lag += lag_end_offset - commit.offset
-                    self._add_lag(group_id, topic_name, topic_offsets, index, commit.offset, lag_end_offset)
+                    label = topic_offsets.partition_labels[index]
+                    row = self._add_partition_row(
+                        group_id, topic_name, label, commit.offset, lag_end_offset - commit.offset
+                    )
+                    self._add_lag(row, topic_offsets, index, commit.offset, lag_end_offset)
             if weight > self._free_topic_series:
                 snapshot.omitted_counts["topics"] += 1
                 continue
@@ -224,8 +244,7 @@ class LagCollector:
 
     def _add_lag(
         self,
-        group_id: str,
-        topic_name: str,
+        partition_row: int,
         topic_offsets: _TopicOffsets,
         partition_index: int,
         committed_offset: int,
@@ -247,14 +266,8 @@ class LagCollector:
         start_offset = topic_offsets.start_offsets[partition_index]
         next_offset = committed_offset if committed_offset > start_offset else start_offset
         is_lagging = next_offset < end_offset  # also false if retention has deleted all the unconsumed records
-        partition_row = self._add_partition_row(
-            group_id,
-            topic_name,
-            topic_offsets.partition_labels[partition_index],
-            committed_offset,
-            lag,
-            None if is_lagging else 0.0,
-        )
+        if not is_lagging and partition_row != NO_ROW:
+            snapshot.lag_seconds[partition_row] = 0.0
         if is_lagging:
             timestamps.request(next_offset)
             lagging.group_rows.append(group_row)
@@ -271,7 +284,6 @@ class LagCollector:
         partition_label: str,
         committed_offset: int,
         lag: int | None,
-        lag_seconds: float | None,
     ) -> int:
         """Append a row to the snapshot and return its index, or NO_ROW if no series are left."""
         snapshot = self.snapshot
@@ -281,7 +293,7 @@ class LagCollector:
         snapshot.partition_labels.append((group_id, topic, partition_label))
         snapshot.committed_offsets.append(committed_offset)
         snapshot.lags.append(lag)
-        snapshot.lag_seconds.append(lag_seconds)
+        snapshot.lag_seconds.append(None)
         return row
 
     def _track_partition(

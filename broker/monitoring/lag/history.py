@@ -3,9 +3,6 @@
 Sampling starts with the broker, so that the first page view already has a history. It reads only offsets that are in
 memory, and in a cluster those of `PeerOffsets`. Lag is kept per topic, because a user may not describe every topic
 that a group consumes.
-
-An observation is a series of samples without a gap, during which this broker was serving, the group's members and state
-stayed the same, and the lag of the same partitions was known. Only the current observation is evidence of a cause.
 """
 
 from __future__ import annotations
@@ -13,19 +10,22 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
-from itertools import zip_longest
+from functools import cache, partial
+from itertools import chain, zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.limits import AnyGroup
+from odradek.broker.coordinator.group.offsets import NO_OFFSET
 from odradek.broker.coordinator.group.records import CommittedOffset
+from odradek.broker.coordinator.runtime.rebalance_log import Member
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.lag.selection import list_consumed_topics, select_active_groups
+from odradek.broker.partition.fetch_positions import hash_client
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.storage.env.clock import Clock
 
 if TYPE_CHECKING:
@@ -34,12 +34,10 @@ if TYPE_CHECKING:
 LAG_SAMPLE_INTERVAL_MS = 10_000
 MAX_SAMPLE_GAP_MS = 45_000
 """A longer gap means that the process was paused or that the clock has jumped."""
-ACTIVE_MS = 75_000
-"""A running client commits, or repeats a failed request, within this time."""
-BUSY_MS = 30_000 - LAG_SAMPLE_INTERVAL_MS
-"""A consumer has a backlog if its commit leaves out records of 30 s ago. Samples see records one interval late."""
-MAX_COMMIT_WAIT_MS = 14 * 60_000
-"""A lag that may be harmless is reported just before OdradekGroupLags fires."""
+END_OFFSET_INTERVAL_MS = 60_000
+MAX_END_OFFSETS = 10
+CONSOLE_CONSUMER_PREFIX = "console-consumer-"
+"""kafka-console-consumer.sh does not commit offsets for the groups whose ids it generates."""
 MAX_SAMPLES = 91
 """Fifteen minutes of history."""
 MAX_SERIES = 10_000
@@ -60,70 +58,39 @@ class LagSample(NamedTuple):
     committed: int
 
 
-class Stall(NamedTuple):
-    """A committed offset with records after it, and the time and lag of the first sample in which that was the case."""
-
-    offset: int
-    since_ms: int
-    lag: int
-    blocker: int | None = None
-    """See `EndOffsets.find_blocker`."""
-    is_restarted: bool = False
-    """Whether it follows a stall at the same offset, in which there may have been nothing to read."""
-    window_start_ms: int = 0
-    """The start of the current window, relative to `since_ms`. A window lasts at least ACTIVE_MS."""
-    window_start_lag: int = 0
-    overdue_lag: int = 0
-    """The lag at the start of the previous window, or 0. A running consumer would have committed these records."""
-
-    def advance(self, lag: int, now_ms: int) -> Stall:
-        """Return this stall, with a new window that starts with `lag` if the current window has ended at `now_ms`."""
-        age_ms = now_ms - self.since_ms
-        if age_ms - self.window_start_ms < ACTIVE_MS:
-            return self
-        return self._replace(window_start_ms=age_ms, window_start_lag=lag, overdue_lag=self.window_start_lag)
-
-    def continues(self, offset: int, lag: int, blocker: int | None) -> bool:
-        """Return whether the consumer has had the same record to read, or transaction to wait for, all the time.
-
-        A lag of 1 may be only a transaction marker, so further records start a new stall.
-        """
-        return (offset, blocker, lag == 1) == (self.offset, self.blocker, self.lag == 1)
-
-
-class Progress(NamedTuple):
-    """How a group commits in one partition.
+class Stall:
+    """A committed offset that has not moved while the partition had a lag. It outlasts rebalances.
 
     Attributes:
-        commit: The latest commit.
-        busy_ms: The time of the last commit of records that had been waiting for long.
-        interval_ms: The longest recent interval between commits, or 0 if it is unknown.
-        target_offset: The last offset of the log at `target_ms`. Both are renewed when the group reaches it.
+        offset: NO_OFFSET if the partition has no commit.
+        end_offsets: The first and the most recent end offsets during the stall. The lag may begin with transaction
+            markers, so the first waiting record can be much younger than the stall.
     """
 
-    commit: CommittedOffset
-    busy_ms: int = 0
-    interval_ms: int = 0
-    target_offset: int = -1
-    target_ms: int = 0
+    __slots__ = ("_times_ms", "end_offsets", "offset")
 
-    def advance(self, commit: CommittedOffset, lag: int | None, now_ms: int) -> Progress:
-        """Return the progress after a sample at `now_ms`."""
-        previous, busy_ms, interval_ms, target_offset, target_ms = self
-        time_ms, has_reached_target = commit.commit_timestamp_ms, commit.offset >= target_offset
-        if gap_ms := time_ms - previous.commit_timestamp_ms:  # one early commit shortens the interval only slightly
-            interval_ms = max(gap_ms, min(interval_ms, MAX_COMMIT_WAIT_MS) * 3 // 4)
-        if commit.offset > previous.offset and time_ms - target_ms >= (ACTIVE_MS if has_reached_target else BUSY_MS):
-            busy_ms = time_ms
-        if has_reached_target:
-            target_offset, target_ms = commit.offset + (lag or 0) - 1, now_ms
-        return Progress(commit, busy_ms, interval_ms, target_offset, target_ms)
+    def __init__(self, offset: int) -> None:
+        self.offset = offset
+        self.end_offsets, self._times_ms = array("q"), array("q")
 
+    @property
+    def since_ms(self) -> int:
+        """The time of the first sample."""
+        return self._times_ms[0]
 
-class _TopicSample(NamedTuple):
-    positions: Sequence[_Position]
-    uncommitted: Sequence[_Position]
-    commits: Mapping[int, CommittedOffset]
+    def add_sample(self, end_offset: int, now_ms: int) -> None:
+        """Record the partition's current end offset."""
+        times_ms, end_offsets = self._times_ms, self.end_offsets
+        if not times_ms or (end_offset > end_offsets[-1] and now_ms - times_ms[-1] >= END_OFFSET_INTERVAL_MS):
+            times_ms.append(now_ms)
+            end_offsets.append(end_offset)
+            if len(times_ms) > MAX_END_OFFSETS:
+                del times_ms[2], end_offsets[2]
+
+    def measure_wait_ms(self, offset: int, now_ms: int) -> int:
+        """Return how long the record at `offset` has at least waited during this stall."""
+        position = bisect_right(self.end_offsets, offset)
+        return now_ms - self._times_ms[position] if position < len(self._times_ms) else 0
 
 
 class TopicLagHistory:
@@ -131,11 +98,8 @@ class TopicLagHistory:
 
     Attributes:
         stalled: The partitions that had a lag when it was last known.
-        observed_since_ms: The start of the current observation.
-        moving_since_ms: The start of its latest part in which no stall has lasted for ACTIVE_MS.
-        progress: By partition. Empty for a share group.
-        uncommitted_since_ms: When the partitions without a commit first received records while there were members.
-            The group has to read these records even if it has started at the end.
+        initial_offsets: For the partitions without a commit, the lowest offset that a member has fetched from.
+        moved_ms: The time of the last sample in which a committed offset had changed, or None if none has.
     """
 
     def __init__(self) -> None:
@@ -143,98 +107,49 @@ class TopicLagHistory:
         self.lags = array("d")
         self.committed = array("d")
         self.stalled: dict[int, Stall] = {}
-        self.observed_since_ms = self.moving_since_ms = 0
-        self.progress: dict[int, Progress] = {}
-        self.uncommitted_since_ms: int | None = None
-        self._uncommitted_ends: dict[int, int] = {}
-        self._partitions_hash: int | None = None
+        self.initial_offsets: dict[int, int] = {}
+        self.moved_ms: int | None = None
+        self._offset_sum = 0
+
+    def get_stall(self, index: int, offset: int) -> Stall | None:
+        """Return the stall of a partition, unless its committed `offset` has moved since the last sample."""
+        stall = self.stalled.get(index)
+        return stall if stall is not None and stall.offset == offset else None
 
     def add_sample(
-        self, sample: _TopicSample, find_blocker: Callable[[int, int], int | None], now_ms: int, *, is_interrupted: bool
+        self, committed: Sequence[_Position], uncommitted: Sequence[_Position], now_ms: int, *, expects_commits: bool
     ) -> None:
-        """Add a sample, which starts a new observation if `is_interrupted`."""
-        previous, self.progress = self.progress, {}
-        for index, _, lag in sample.positions if sample.commits else ():
-            commit = sample.commits[index]
-            busy_ms = commit.commit_timestamp_ms if index in self._uncommitted_ends else 0
-            self.progress[index] = (previous.get(index) or Progress(commit, busy_ms)).advance(commit, lag, now_ms)
-        ends = {index: offset + lag for index, offset, lag in sample.uncommitted if lag is not None}
-        if ends.keys() != self._uncommitted_ends.keys():
-            self.uncommitted_since_ms = None
-        elif ends != self._uncommitted_ends:
-            self.uncommitted_since_ms = self.uncommitted_since_ms or now_ms
-        self._uncommitted_ends = ends
-        total_lag = sum(lag or 0 for _, _, lag in sample.uncommitted)
-        committed = sum(offset for _, offset, _ in sample.uncommitted)
+        """Add a sample. The `uncommitted` partitions can stall only if the group `expects_commits` in them."""
         stalled = {}
-        for index, offset, lag in sample.positions:
-            committed += offset
-            stall = self.stalled.get(index)
-            if lag is not None and lag > 0:
-                total_lag += lag
-                blocker = find_blocker(index, offset)
-                if stall is None or not stall.continues(offset, lag, blocker):
-                    stall = Stall(offset, now_ms, lag, blocker, stall is not None and stall.offset == offset)
-                elif now_ms - stall.since_ms >= ACTIVE_MS:
-                    self.moving_since_ms, stall = now_ms, stall.advance(lag, now_ms)
-                stalled[index] = stall
-            elif lag is None and stall is not None and stall.offset == offset:
-                stalled[index] = stall
-        partitions_hash = hash(frozenset(index for index, _, lag in sample.positions if lag is not None).union(ends))
-        if is_interrupted or partitions_hash != self._partitions_hash:
-            self.observed_since_ms = self.moving_since_ms = now_ms
-        self.stalled, self._partitions_hash = stalled, partitions_hash
-        self.lags.append(total_lag)
-        self.committed.append(committed)
+        for positions, has_commit in ((committed, True), (uncommitted if expects_commits else (), False)):
+            for index, offset, lag in positions:
+                committed_offset = offset if has_commit else NO_OFFSET
+                stall = self.get_stall(index, committed_offset)
+                if lag is not None and lag > 0:
+                    stall = stalled[index] = stall or Stall(committed_offset)
+                    stall.add_sample(offset + lag, now_ms)
+                elif lag is None and stall is not None:
+                    stalled[index] = stall
+        offset_sum = sum(offset for _, offset, _ in committed)
+        if self.lags and offset_sum != self._offset_sum:
+            self.moved_ms = now_ms
+        self.stalled, self._offset_sum = stalled, offset_sum
+        self.lags.append(sum(max(lag or 0, 0) for _, _, lag in chain(committed, uncommitted)))
+        self.committed.append(offset_sum + sum(offset for _, offset, _ in uncommitted))
         del self.lags[:-MAX_SAMPLES], self.committed[:-MAX_SAMPLES]
 
 
 class _GroupHistory:
     """Each topic has one sample for each of the last entries of `times_ms`."""
 
-    __slots__ = ("member_counts", "membership_hash", "resumed_ms", "times_ms", "topics")
+    __slots__ = ("times_ms", "topics")
 
     def __init__(self) -> None:
         self.times_ms = array("q")
-        self.member_counts = array("I")
-        self.membership_hash: int | None = None
-        self.resumed_ms = 0  # the end of the latest gap or outage
         self.topics: dict[str, TopicLagHistory] = {}
 
     def has_gap(self, now_ms: int) -> bool:
         return not self.times_ms or abs(now_ms - self.times_ms[-1]) > MAX_SAMPLE_GAP_MS
-
-    def add_sample(
-        self,
-        group: AnyGroup,
-        samples: Mapping[str, _TopicSample],
-        end_offsets: EndOffsets,
-        now_ms: int,
-        *,
-        is_serving: bool,
-    ) -> None:
-        has_gap, membership_hash = self.has_gap(now_ms), _hash_membership(group)
-        is_interrupted = has_gap or not is_serving or membership_hash != self.membership_hash
-        self.membership_hash = membership_hash
-        if has_gap or not is_serving:
-            self.resumed_ms = now_ms
-        self.times_ms.append(now_ms)
-        self.member_counts.append(len(group.members))
-        del self.times_ms[:-MAX_SAMPLES], self.member_counts[:-MAX_SAMPLES]
-        self.topics = {topic: self.topics.get(topic) or TopicLagHistory() for topic in samples}
-        for topic, history in self.topics.items():
-            if has_gap:
-                history.stalled = {}
-            history.add_sample(
-                samples[topic], partial(end_offsets.find_blocker, topic), now_ms, is_interrupted=is_interrupted
-            )
-            if has_gap or not group.members or group.state is ConsumerGroupState.NOT_READY:
-                history.uncommitted_since_ms = None
-
-
-def _hash_membership(group: AnyGroup) -> int:
-    epoch = group.generation_id if isinstance(group, ClassicGroup) else group.epoch
-    return hash((epoch, group.state, frozenset(group.members)))
 
 
 class EndOffsets:
@@ -242,9 +157,17 @@ class EndOffsets:
 
     Args:
         peers: The offsets of partitions that other brokers lead.
+        get_history: Returns a group's history by topic.
     """
 
-    def __init__(self, partitions: PartitionManager, peers: PeerOffsets, image: MetadataImage) -> None:
+    def __init__(
+        self,
+        partitions: PartitionManager,
+        peers: PeerOffsets,
+        image: MetadataImage,
+        get_history: Callable[[str], Mapping[str, TopicLagHistory]] = lambda group_id: {},
+    ) -> None:
+        self._get_history = get_history
         self._image = image
         self._partitions = partitions
         self._peers = peers
@@ -270,15 +193,17 @@ class EndOffsets:
     def bound_lags(self, group: AnyGroup, topic: str, commits: Mapping[int, CommittedOffset]) -> list[_Position]:
         """Return the index, start offset and maximum lag of each partition that `group` reads but has no commit for.
 
-        The real lag depends on auto.offset.reset, which only the consumers know.
+        The start is the offset that its members first fetched from or, if that is unknown, the log start offset.
         """
         image = self._image.topics_by_name.get(topic)
         if image is None or group.group_type == "share" or (isinstance(group, ClassicGroup) and group.is_simple):
             return []
-        positions = []
+        positions, series = [], self._get_history(group.group_id).get(topic)
         for index in range(len(image.partitions)):
             if index not in commits:
                 start_offset, end_offset = self.find_start_offset(topic, index), self._find(topic, index)
+                if series is not None:
+                    start_offset = max(start_offset, min(series.initial_offsets.get(index, 0), end_offset or 0))
                 positions.append((index, start_offset, None if end_offset is None else end_offset - start_offset))
         return positions
 
@@ -289,16 +214,15 @@ class EndOffsets:
         peer = self._peers.partitions.get((topic, index))
         return 0 if peer is None else peer.start_offset
 
-    def find_blocker(self, topic: str, index: int, offset: int) -> int | None:
-        """Return the first offset of the open transaction that a read_committed consumer at `offset` waits for."""
+    def is_held_back(self, topic: str, index: int, offset: int) -> bool:
+        """Return whether `offset` is the first offset of the oldest open transaction of a partition."""
         if (partition := self._partitions.find((topic, index))) is not None:
             stable_offset, end_offset = partition.log.offsets.last_stable_offset, partition.log.high_watermark
         elif (peer := self._peers.partitions.get((topic, index))) and peer.last_stable_offset is not None:
             stable_offset, end_offset = peer.last_stable_offset, peer.end_offset or 0
         else:
-            return None
-        is_next = stable_offset - offset in (0, 1)  # a consumer may stop before the previous transaction's marker
-        return stable_offset if is_next and stable_offset < end_offset else None
+            return False
+        return offset == stable_offset < end_offset
 
     def _find(self, topic: str, index: int) -> int | None:
         if (partition := self._partitions.find((topic, index))) is not None:
@@ -340,23 +264,9 @@ class LagHistory:
         """Return whether the samples of the group `group_id` reach the present without a gap."""
         return group_id in self._groups and not self._groups[group_id].has_gap(self._clock.now_ms())
 
-    def has_served_since(self, group_id: str, time_ms: int) -> bool:
-        """Return whether the group `group_id` has been sampled since `time_ms` without a gap or an outage."""
-        return group_id in self._groups and self._groups[group_id].resumed_ms <= time_ms
-
-    def has_same_members(self, group: AnyGroup) -> bool:
-        """Return whether the members and the state of `group` are those of its latest sample."""
-        history = self._groups.get(group.group_id)
-        return history is not None and history.membership_hash == _hash_membership(group)
-
-    def find_max_member_count(self, group_id: str) -> int:
-        """Return the most members that the group `group_id` had in any sample."""
-        return max(self._groups[group_id].member_counts) if group_id in self._groups else 0
-
-    def count_samples_since(self, group_id: str, time_ms: int) -> int:
-        """Return how many samples of the group `group_id` are newer than `time_ms`."""
-        times_ms = self._groups[group_id].times_ms if group_id in self._groups else ()
-        return len(times_ms) - bisect_right(times_ms, time_ms)
+    def create_end_offsets(self, image: MetadataImage) -> EndOffsets:
+        """Return a new lookup of the current end offsets."""
+        return EndOffsets(self._partitions, self._peers, image, self.topics)
 
     def samples(self, group_id: str, is_visible: Callable[[str], bool] = bool) -> list[LagSample]:
         """Return a group's samples, oldest first, summed over the topics for which `is_visible` returns true."""
@@ -365,11 +275,14 @@ class LagHistory:
         times_ms = self._groups[group_id].times_ms[-len(lags) :] if lags else ()
         return list(map(LagSample, times_ms, lags, committed))
 
-    async def take_sample(self, coordinator: GroupCoordinator, image: MetadataImage, *, is_serving: bool) -> None:
+    async def take_sample(self, coordinator: GroupCoordinator, image: MetadataImage) -> None:
         """Add a sample for each group of `coordinator` that consumes a topic, and drop the history of all others."""
         shards = coordinator.shards()
         free_series = min(MAX_SERIES, self._max_bytes // SERIES_BYTES)
         groups = await select_active_groups(shards, free_series)
+        rebalance_log, now_ms = coordinator.group_stats.rebalance_log, self._clock.now_ms()
+        former_topics = {key: rebalance_log.get_former_topics(key, now_ms) for key, _ in rebalance_log.items()}
+        self._peers.former_topics = list(chain(*former_topics.values()))
         if groups:
             await self._peers.refresh(image, shards)
         share_positions: dict[str, dict[str, list[_Position]]] = {}
@@ -380,29 +293,56 @@ class LagHistory:
                 by_topic = share_positions[group_id] = {}
                 for row in rows:
                     by_topic.setdefault(row.topic, []).append((row.partition, row.start_offset, row.lag))
-        end_offsets, time_slice = EndOffsets(self._partitions, self._peers, image), TimeSlice()
+        end_offsets, time_slice = self.create_end_offsets(image), TimeSlice()
         now_ms, partition_count = self._clock.now_ms(), 0
-        histories, not_ready = {}, {}
+        histories, not_ready, awaited_ids = {}, {}, set()
         for shard, group in groups:
-            group_id, samples = group.group_id, {}
+            group_id, topics = group.group_id, {}
+            history = self._groups.get(group_id) or _GroupHistory()
             shares, offsets = share_positions.get(group_id, {}), shard.offsets.get_group_offsets(group_id)
-            for topic in list_consumed_topics(group, shares or offsets)[:free_series]:
+            subscribed = dict.fromkeys(list_consumed_topics(group, ()) or former_topics.get(group_id, ()))
+            client_hashes = cache(partial(_hash_clients, group))
+            for topic in list(dict.fromkeys((*(shares or offsets), *subscribed)))[:free_series]:
                 commits = dict(offsets.get(topic, {}))
                 uncommitted = end_offsets.bound_lags(group, topic, commits)
                 count = len(shares.get(topic, commits)) + len(uncommitted)
                 if 0 < count <= MAX_PARTITIONS - partition_count:
                     free_series -= 1
-                    positions = shares.get(topic) or end_offsets.compute_lags(topic, commits)
-                    samples[topic] = _TopicSample(positions, uncommitted, commits)
                     partition_count += count
+                    series = topics[topic] = history.topics.get(topic) or TopicLagHistory()
+                    if history.has_gap(now_ms):
+                        series.stalled = {}
+                    if uncommitted and group.members:
+                        await self._update_initial_offsets(series, topic, uncommitted, client_hashes())
+                    positions = shares.get(topic) or end_offsets.compute_lags(topic, commits)
+                    expects_commits = topic in subscribed and not group_id.startswith(CONSOLE_CONSUMER_PREFIX)
+                    series.add_sample(positions, uncommitted, now_ms, expects_commits=expects_commits)
+                    if series.stalled and not offsets:
+                        awaited_ids.add(group_id)
                 await time_slice.maybe_yield()
             if group.group_type == "streams" and group.state is ConsumerGroupState.NOT_READY:
                 not_ready[group_id] = self.not_ready_since_ms.get(group_id, now_ms)
-            if samples:
-                history = histories[group_id] = self._groups.get(group_id) or _GroupHistory()
-                history.add_sample(group, samples, end_offsets, now_ms, is_serving=is_serving)
+            if topics:
+                histories[group_id], history.topics = history, topics
+                history.times_ms.append(now_ms)
+                del history.times_ms[:-MAX_SAMPLES]
             await time_slice.maybe_yield()
         self._groups, self.partition_count, self.not_ready_since_ms = histories, partition_count, not_ready
+        rebalance_log.awaited_group_ids = awaited_ids
+
+    async def _update_initial_offsets(
+        self, series: TopicLagHistory, topic: str, uncommitted: Sequence[_Position], client_hashes: set[int]
+    ) -> None:
+        partitions, offsets = self._partitions, series.initial_offsets
+        async for index, _, _ in sliced(uncommitted):
+            offset = partitions.fetch_positions.find_lowest(partitions.find((topic, index)), client_hashes)
+            if offset is not None:
+                offsets[index] = min(offset, offsets.get(index, offset))
+
+
+def _hash_clients(group: AnyGroup) -> set[int]:
+    members: Iterable[Member] = group.members.values()
+    return {hash_client(member.client_id, member.client_host) for member in members}
 
 
 def _add_up(columns: Iterable[Sequence[float]]) -> list[int]:

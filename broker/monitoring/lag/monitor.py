@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.monitoring.lag.history import LagHistory
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors, Pool
@@ -36,6 +37,7 @@ class LagMonitor:
     Args:
         remote: Looks up timestamps in the remote tier. None if there is none.
         peers: Provides the offsets of partitions that other brokers lead.
+        history: Provides the positions of groups in partitions without a commit.
     """
 
     def __init__(
@@ -46,7 +48,9 @@ class LagMonitor:
         remote: RemoteTimestampSearch | None = None,
         *,
         peers: PeerOffsets,
+        history: LagHistory | None = None,
     ) -> None:
+        self._history = history
         self._peers = peers
         self._remote = remote
         self._partitions = partitions
@@ -109,7 +113,7 @@ class LagMonitor:
         cache = self._timestamp_cache
         collector = self._collector_class(image, self._partitions, peers, cache, self._clock.now_ms)
         cache.begin_refresh()
-        await collector.collect_groups(shards)
+        await collector.collect_groups(shards, self._history)
         if include_oldest_timestamps:
             await collector.request_oldest_timestamps(list(self._partitions))
         await cache.end_refresh()

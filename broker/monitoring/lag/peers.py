@@ -10,6 +10,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from odradek.broker.api.fetch.end_offsets import PARTITIONS_PER_REQUEST, list_peer_offsets
@@ -65,6 +66,7 @@ class PeerOffsets:
 
     Attributes:
         partitions: By topic and index. Each refresh replaces the dictionary.
+        former_topics: Additional topics, whose subscribers have recently left their groups.
     """
 
     def __init__(self, node_id: int, clock: Clock, get_client: Callable[[], PeerClient | None] = lambda: None) -> None:
@@ -74,6 +76,7 @@ class PeerOffsets:
         self._refresh_task: asyncio.Task[None] | None = None
         self._expiry_ms: float = 0
         self.get_client = get_client
+        self.former_topics: list[str] = []
         self.partitions: dict[_Key, PeerPartition] = {}
 
     async def refresh(self, image: MetadataImage, shards: list[GroupCoordinatorShard]) -> None:
@@ -113,7 +116,7 @@ class PeerOffsets:
         )
         names: set[str] = set()
         keys: list[_Key] = []
-        async for name in sliced(subscriptions):
+        async for name in sliced(chain(subscriptions, self.former_topics)):
             if len(keys) >= MAX_PARTITIONS:
                 break
             if name not in names and (topic := image.topics_by_name.get(name)) is not None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import heapq
 import sys
 from collections.abc import Iterable
+from itertools import chain
 
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.limits import AnyGroup
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.runtime.slicing import iter_snapshot, sliced
@@ -29,9 +31,10 @@ async def select_active_groups(
     return selected[::-1]
 
 
-def list_consumed_topics(group: AnyGroup, committed_topics: Iterable[str]) -> list[str]:
-    """Return `committed_topics`, followed by the other topics that `group` subscribes to."""
-    return list(dict.fromkeys((*committed_topics, *group.subscribed_topic_names)))
+def list_consumed_topics(group: AnyGroup, known_topics: Iterable[str]) -> list[str]:
+    """Return `known_topics`, followed by the other topics that `group` subscribes to by name or by expression."""
+    regexes = group.resolved_regexes.values() if isinstance(group, ConsumerGroup) else ()
+    return list(dict.fromkeys(chain(known_topics, group.subscribed_topic_names, *(each.topics for each in regexes))))
 
 
 def _find_last_commit_ms(shard: GroupCoordinatorShard, group: AnyGroup) -> int:

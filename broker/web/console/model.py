@@ -10,6 +10,7 @@ watermark.
 from enum import Enum
 from typing import NamedTuple
 
+from odradek.broker.coordinator.runtime.rebalance_log import GroupEvent
 from odradek.broker.monitoring.lag.history import LagSample
 from odradek.broker.runtime.loggers import RecentLogEntry
 
@@ -39,6 +40,7 @@ class HealthIssue(NamedTuple):
     message: str
     kind: str = ""
     cause: str = ""
+    """Empty unless a client has reported the cause, or the broker has caused the problem."""
     evidence: str = ""
     """Empty if the message is the evidence."""
     next_step: str = ""
@@ -48,9 +50,12 @@ class HealthIssue(NamedTuple):
     transactional_id: str | None = None
     record_partition: int | None = None
     record_offset: int | None = None
-    """The first record that is worth inspecting, such as the one at which a group is stuck."""
+    """The first record that is worth inspecting, such as the first one of a hanging transaction."""
     node_id: int | None = None
     """The broker that has reported the problem, unless it is this one."""
+    client_reason: str = ""
+    """What the member in `evidence` has reported (KIP-800)."""
+    offers_skip: bool = False
 
 
 class RequestErrorRow(NamedTuple):
@@ -208,7 +213,7 @@ class GroupRow(NamedTuple):
     partition_count: int
     lag: int
     uncommitted_lag: int = 0
-    """The part of `lag` that is an upper bound: all records of the partitions without a commit."""
+    """The part of `lag` that is an upper bound: the lag of the partitions without a commit."""
 
 
 class UnreadGroups(NamedTuple):
@@ -247,6 +252,7 @@ class OffsetRow(NamedTuple):
     commit_time_ms: int | None = None
     client_id: str | None = None
     """The client to which the partition is assigned, if it is one of the listed members. None for a share group."""
+    client_host: str = ""
     fetched_offset: int | None = None
     """The offset in that client's latest Fetch request. None unless the request can be attributed to the client."""
     stalled_ms: int | None = None
@@ -512,14 +518,6 @@ class TopicDetail(NamedTuple):
     """The live brokers that did not report their partitions and groups."""
 
 
-class RebalanceRow(NamedTuple):
-    """The start of a rebalance. `client_id` is empty unless a member caused it."""
-
-    time_ms: int
-    reason: str
-    client_id: str
-
-
 class GroupDetail(NamedTuple):
     """The data for a group page: a limited number of members and all committed offsets."""
 
@@ -530,7 +528,7 @@ class GroupDetail(NamedTuple):
     coordinator: int
     lag_history: tuple[LagSample, ...]
     """Oldest first, ending with the current lag."""
-    rebalances: tuple[RebalanceRow, ...]
+    events: tuple[GroupEvent, ...]
     """The latest ones that the coordinator has seen since it started, newest first."""
     broker: BrokerSummary | None = None
     """The broker that serves the page, which need not be the coordinator."""

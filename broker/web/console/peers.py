@@ -15,13 +15,14 @@ from itertools import chain
 from typing import Any, TypeVar
 
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.partition.fetch_positions import hash_client
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.names import looks_shortened
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.acl import GROUP_DESCRIBE
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext
-from odradek.broker.web.console.model import GroupDetail, TopicRow
+from odradek.broker.web.console.model import GroupDetail, OffsetRow, TopicRow
 from odradek.broker.web.console.peer_calls import Reader, decode_call, decode_reply, encode_reply, send_call
 from odradek.broker.web.console.readers.activity import read_broker_traffic
 from odradek.broker.web.console.readers.diagnosis import read_issues
@@ -29,6 +30,7 @@ from odradek.broker.web.console.readers.groups import (
     find_coordinator,
     find_long_group_id,
     merge_group_ranges,
+    read_fetched_offsets,
     read_group,
     read_group_range,
     read_groups,
@@ -49,6 +51,7 @@ READERS: dict[str, Reader[Any]] = {
     for reader in (
         find_long_group_id,
         read_broker_traffic,
+        read_fetched_offsets,
         read_group_range,
         read_groups,
         read_issues,
@@ -186,6 +189,24 @@ async def require_group(page: PageContext) -> GroupDetail:
     if detail is None:
         raise HttpError("404 Not Found", "group not found")
     return detail
+
+
+async def find_fetched_offsets(page: PageContext, rows: Iterable[OffsetRow]) -> dict[tuple[str, int], int]:
+    """Ask the leaders for the known fetched offsets of one page of `rows`, by topic and partition."""
+    owned = [
+        (row.topic, row.partition, hash_client(row.client_id, row.client_host))
+        for row in rows
+        if row.client_id is not None
+    ]
+    if not owned:
+        return {}
+    results, _ = await read_from_all(page, read_fetched_offsets, *map(list, zip(*owned, strict=True)))
+    return {
+        (topic, index): offset
+        for offsets in results.values()
+        for (topic, index, _), offset in zip(owned, offsets, strict=True)
+        if offset is not None
+    }
 
 
 async def resolve_group(page: PageContext) -> PageContext:

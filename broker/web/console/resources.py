@@ -36,6 +36,7 @@ from odradek.broker.web.console.pagination import (
     top_groups,
 )
 from odradek.broker.web.console.peers import (
+    find_fetched_offsets,
     list_peers,
     read_from,
     read_from_all,
@@ -46,6 +47,7 @@ from odradek.broker.web.console.peers import (
 )
 from odradek.broker.web.console.readers.groups import (
     MAX_TIMESTAMP_LOOKUPS,
+    NO_RECORD_MS,
     SHARE_GROUP_TYPE,
     STREAMS_GROUP_TYPE,
     read_groups,
@@ -281,6 +283,11 @@ async def show_group(page: PageContext) -> PageRenderers:
     if detail.group.group_type == STREAMS_GROUP_TYPE:
         streams = await read_from(page, detail.coordinator, read_streams_group, page.name)
     offsets = await _add_lag_seconds(page, detail, query)
+    shown_page = await page.run_in_executor(lambda: _paginate_offsets(detail.offsets, query))
+    if fetched := await find_fetched_offsets(page, shown_page.rows):
+        offsets = tuple(
+            [row._replace(fetched_offset=fetched.get((row.topic, row.partition))) async for row in sliced(offsets)]
+        )
     shown = detail._replace(offsets=offsets, broker=read_broker_summary(page.components, page.user))
     return PageRenderers(
         lambda: page.render(
@@ -313,7 +320,10 @@ async def _add_lag_seconds(page: PageContext, detail: GroupDetail, query: ListQu
     results, _ = await read_from_all(page, read_record_timestamps, *columns)
     now_ms = page.components.clock.now_ms()
     updated = {
-        row: row._replace(lag_seconds=max(now_ms - timestamp_ms, 0) / 1000)
+        row: row._replace(
+            lag_seconds=max(now_ms - timestamp_ms, 0) / 1000,
+            stalled_ms=None if timestamp_ms == NO_RECORD_MS else row.stalled_ms,
+        )
         for timestamps in results.values()
         for row, timestamp_ms in zip(rows, timestamps, strict=True)
         if timestamp_ms is not None

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
+from itertools import product
 from pathlib import Path
 from urllib.request import Request, urlopen
 
@@ -222,7 +223,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
         "app-new", "app-stopped", "app-queue", "app-slow", "app-blocked", "app-frozen", "app-hidden-topic"
     )
     page = open_page(deployment)
-    late = "Group app-late may have missed 3 records in app-trimmed-0"
+    late = "Group app-late is 3 offsets behind the start of app-trimmed-0"
     wait_for_problems(page, late)
 
     scene.advance(6 * 60)
@@ -235,25 +236,23 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
         scene.advance(4)
         flapper.leave()
         scene.advance(4)
-    frozen_text = (
-        "app-frozen has been stuck in app-orders-0...6 records and ...does not commit...billing-7 on 127.0.0.1"
-    )
+    frozen_text = "app-frozen has committed no progress in app-orders-0...a lag of 6...It has 1 member"
     transaction = "A transaction has been open in app-payments-0"
     if not deployment.is_secured:
         transaction += "...--transactionalId=payer-1"
     abort = "abort --topic app-hanging --partition 0 --start-offset 10"
     hanging_text = f"A transaction has been hanging in app-hanging-0...{abort}"
-    blocked_text = "app-blocked has been stuck...An open transaction...last stable offset of partition 0 at 10"
-    loop = "app-flapping has rebalanced 12 times...left the group...flapper on 127.0.0.1"
+    blocked_text = "app-blocked has committed no progress...partition 0 belongs to an open transaction"
+    loop = "app-flapping has rebalanced at least 12 times...left the group...flapper on 127.0.0.1"
     expected = [
         *(late, frozen_text, blocked_text, transaction, loop),
-        "app-new has never committed an offset...records in app-news",
-        "app-stopped has stopped committing in app-orders: 9 records and...has no members",
-        "app-queue has been stuck...9 records behind...the record at offset 1 of partition 0 has not been",
-        "app-slow is falling behind in app-clicks: 18 records and",
+        "app-new has committed no progress in app-news-0...no committed offset",
+        "app-stopped has committed no progress in app-orders-0...a lag of 9...without joining",
+        "app-queue has not moved its start offset in app-queue-0...a lag of 9",
+        "app-slow is...behind in app-clicks, with a lag of 18",
     ]
     if not deployment.is_secured:  # in a cluster, a transaction hangs only after transaction.max.timeout.ms
-        expected += [hanging_text, "app-hidden-topic has stopped committing in secret"]
+        expected += [hanging_text, "app-hidden-topic has committed no progress in secret"]
     wait_for_problems(page, *expected)
     assert ("secret" in text(page), "payer-1" in text(page)) == (not deployment.is_secured,) * 2
     assert "≤ 20" in page.locator("#groups-table tr", has_text="app-new").inner_text()
@@ -262,23 +261,24 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     marked = page.locator("#groups-table tr", has_text="has a problem").locator("th").all_inner_texts()
     assert "app-frozen" in marked and "app-healthy" not in marked
     page.get_by_role("link", name="Group app-frozen").click()
-    assert "billing-7 on 127.0.0.1 has owned the partition" in text(page, "#problems")
+    assert "billing-7" in text(page, "#offsets")
     wait_for_problems(page, blocked_text, transaction, path="/topics/app-payments")
     if deployment.is_secured:
         wait_for_problems(open_page(deployment, node=1), *expected)
-        wait_for_problems(open_page(deployment, "admin"), "has stopped committing in secret", path="/topics/secret")
+        wait_for_problems(open_page(deployment, "admin"), "has committed no progress in secret", path="/topics/secret")
 
-    # A member that keeps committing, or whose requests fail, is stuck for another reason.
+    # Committing the same offset again is no progress. Failing requests are stated.
     row = {"partition_index": 0, "committed_offset": 4}
     values = {"group_id": frozen.group, "member_id": "frozen", "topics": [{"name": "app-orders", "partitions": [row]}]}
     frozen.client.request("offset_commit", 9, generation_id_or_member_epoch=frozen.epoch, **values)
-    wait_for_problems(page, "keeps committing...Evidence The member billing-7...offset 4", path="/groups/app-frozen")
+    wait_for_problems(page, frozen_text, path="/groups/app-frozen")
     for _ in range(3):
         frozen.client.request("offset_commit", 9, generation_id_or_member_epoch=frozen.epoch + 1, **values)
     wait_for_problems(page, "OffsetCommit requests...3 times with STALE_MEMBER_EPOCH", path="/groups/app-frozen")
 
     frozen.leave()
     new.leave()
+    commit(client, "app-new", "app-news", 2 * RECORD_COUNT)
     assert producer.finish(commit=True) == 0
     eventually(lambda: client.end_offset("app-payments") == RECORD_COUNT + 3)
     blocked.commit("app-payments", RECORD_COUNT + 3)
@@ -293,6 +293,44 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     operator = scene.connect_to(client.find_leader("app-hanging"), "operator")
     assert write_marker(operator, "app-hanging", hanging.producer_id, hanging.epoch) == 0
     wait_for_problems(page)
+
+
+def test_fetches_and_reasons_of_clients_are_shown(scene: Scene, open_page: Callable[..., Page]) -> None:
+    """Two partitions per topic, so that the coordinator of a cluster leads only some of them."""
+    members, deployment = {}, scene.deployment
+    scene.client.create_topic("orders", 2)
+    for index in range(2):
+        scene.client.append("orders", batches.from_values(*["value"] * RECORD_COUNT), partition=index)
+    for group, offsets in (("idle", [RECORD_COUNT]), ("slow", [0, 7])):
+        client = scene.connect_to(scene.client.find_coordinator(group, 0), group)
+        protocols = (("range", subscription("orders")),)
+        members[group] = RawClassicMember(client, group, protocols, session_timeout_ms=SESSION_TIMEOUT_MS)
+        members[group].become_stable(serialize_assignment({"orders": [0, 1]}, subscription=subscription("orders")))
+        fetcher = scene.connect(group)
+        for offset, index in product(offsets, range(2)):
+            fetcher.fetch("orders", offset, partition=index)
+    page = open_page(deployment, "admin")
+
+    def read_fetched_offsets() -> list[int | None]:
+        response = page.request.get("/groups/slow", headers={"Accept": "application/json"})
+        return [row["fetched_offset"] for row in response.json()["offsets"]]
+
+    eventually(lambda: read_fetched_offsets() == [7, 7], timeout_s=TIMEOUT_S)
+    other = scene.connect("slow")
+    other.fetch("orders", 3, partition=1)
+    eventually(lambda: read_fetched_offsets() == [7, None], timeout_s=TIMEOUT_S)
+    other.close()
+    eventually(lambda: read_fetched_offsets() == [7, 7], timeout_s=TIMEOUT_S, interval_s=0.5)
+
+    scene.wait_for_lag_samples("idle", "slow")
+    scene.advance(7 * 60)
+    slow, reason = members["slow"], "consumer poll timeout has expired."
+    slow.client.request("leave_group", 5, group_id="slow", members=[{"member_id": slow.member_id, "reason": reason}])
+    expected = f"slow has committed no progress in orders-0, orders-1...up to 20...{reason}...max.poll.records"
+    wait_for_problems(page, expected)
+    scene.wait_for_lag_samples("slow")
+    wait_for_problems(page, expected, path="/groups/slow")
+    assert reason in text(page, "#rebalances")
 
 
 @pytest.mark.sampled(one_in=2)

@@ -148,4 +148,4 @@ def test_streams_group(deployment: Deployment, user_page: Page) -> None:
             expect(page.get_by_role("alert")).to_contain_text("Stop all of its consumers")
             app.stop()
             page.get_by_role("button", name="Apply").click()
-            expect(page.locator(".card", has_text="Records behind")).to_contain_text(str(2 * RECORDS))
+            expect(page.locator("#lag .card").first).to_contain_text(str(2 * RECORDS))

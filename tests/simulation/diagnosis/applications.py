@@ -20,7 +20,7 @@ from tests.simulation.workloads.transactional_producer import TransactionalId, T
 from tests.support.formats.batches import Record
 
 TICK_S = 10
-PROBLEM_S = 520
+PROBLEM_S = 760
 LONG_TIMEOUT_MS = 900_000
 
 
@@ -46,9 +46,8 @@ class Application:
         self._committed = [0] * count
         self._capacity = 1_000  # records per partition and tick
         self._commit_ticks = 30 if story == "rare_commits" else rng.choice((1, 1, 2, 3, 6))
-        self.truth.commit_interval_s = TICK_S * self._commit_ticks
         self._member_type = ClassicMember if story == "hung_rebalance" else rng.choice((ClassicMember, ConsumerMember))
-        self._member_count = rng.randint(1, min(count, 2))
+        self._member_count = 1 if story == "slow_by_partition" else rng.randint(1, min(count, 2))
         self._members: dict[Member, asyncio.Task[None]] = {}
         self._instance_ids = itertools.count()
         self._victim = rng.randrange(count)  # a partition
@@ -149,6 +148,8 @@ class Application:
         for row in response.topics[0].partitions:
             if row.error_code:
                 raise Retriable(f"OffsetCommit: error {row.error_code}")
+            if self._committed[row.partition_index] != offsets[row.partition_index]:
+                self.truth.moved_s.setdefault(row.partition_index, []).append(self._simulation.now_s)
             self._committed[row.partition_index] = offsets[row.partition_index]
 
     async def _restart_each(self) -> None:
@@ -253,23 +254,22 @@ class Application:
 
     async def slow(self) -> None:
         self._capacity = self._rng.randint(1, self._rate * 2 // 3)
-        await self._hold("slow")
+        self.truth.change(self._simulation.now_s, "slow", is_planted=False)
 
     async def slow_by_partition(self) -> None:
         self._capacity = self._rate // 2
-        self._plant("slow")
+        self._plant("starved")
 
     async def slow_then_stuck(self) -> None:
         self._capacity = self._rate // 2
         self.truth.change(self._simulation.now_s, "slow", is_planted=False)
-        await self._sleep(150, 300)
+        await self._sleep(100, 200)
         self._plant(self._rng.choice(("retrying", "blocked")))
-        self._capacity = 1_000  # otherwise the victim looks like a partition that a slow consumer has yet to reach
 
     async def skew(self) -> None:
         self._capacity = self._rate + 2
         self.rates[self._victim] *= self._rng.randint(3, 5)
-        await self._hold("slow")
+        self.truth.change(self._simulation.now_s, "slow", is_planted=False)
 
     async def keeping_pace(self) -> None:
         self._capacity, self.burst = self._rate, self._rate * self._rng.randint(40, 60)

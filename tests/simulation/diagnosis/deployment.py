@@ -21,7 +21,7 @@ from tests.simulation.workloads import group_members
 from tests.simulation.workloads.producer import Producer, ProducerBatch
 from tests.support.formats.batches import Record
 
-DURATION_S = 720
+DURATION_S = 900
 SESSION_TIMEOUT_MS = 30_000
 DISK_BYTES = 32 << 20
 BROKER_REPORT_S = 15
@@ -40,7 +40,7 @@ class _Finished(Exception):
 
 
 class Deployment:
-    """Adds its verdicts to the timeline: the counts `planted`, `named` and `statements`, and events of `checker`.
+    """Adds its verdicts to the timeline: the counts `planted` and `statements`, and events of `checker`.
 
     Args:
         simulation: A simulation without brokers.
@@ -84,9 +84,9 @@ class Deployment:
         except* _Finished:
             pass
         for name, truth in self._truths.items():
-            simulation.timeline.counts.update(planted=len(truth.planted), named=len(truth.planted & truth.named))
-            for cause in truth.planted - truth.named:
-                simulation.timeline.record("checker", f"not named: {cause} of {name}")
+            simulation.timeline.counts.update(planted=len(truth.planted))
+            for cause in truth.planted - truth.listed:
+                simulation.timeline.record("checker", f"not listed: {cause} of {name}", logging.ERROR)
 
     async def _produce(self, applications: dict[str, Application]) -> None:
         def on_acknowledged(batch: ProducerBatch) -> None:
@@ -126,7 +126,7 @@ class Deployment:
         simulation, disturbance, truth = self._simulation, self._disturbance, self._truths[node.name]
         if disturbance == "none":
             return
-        await asyncio.sleep(self._rng.uniform(150, 550))
+        await asyncio.sleep(self._rng.uniform(150, 280))
         simulation.timeline.record("deployment", f"{disturbance} of {node.name}")
         self._disturbed_s = self._down_since_s[node] = simulation.now_s
         if simulation.is_cluster:
@@ -134,7 +134,7 @@ class Deployment:
         {"restart": node.terminate, "pause": node.process.pause}.get(disturbance, node.process.kill)()
         if disturbance == "loss":
             return
-        await asyncio.sleep(self._rng.uniform(30, 150))
+        await asyncio.sleep(self._rng.uniform(30, 100))
         node.process.resume() if disturbance == "pause" else node.start()
         del self._down_since_s[node]
         self._disturbed_s = simulation.now_s

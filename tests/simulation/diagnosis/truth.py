@@ -7,32 +7,33 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
-UNKNOWN = "Not known yet"
 PHRASES = {
-    "same offset": "retrying",
-    "does not commit": "blocked",
-    "is stopped": "stopped",
-    "left the group": "leaving",
-    "session timeout": "crashing",
-    "rebalance does not complete": "rebalancing",
-    "not assigned": "unassigned",
-    "open transaction|neither committed nor aborted": "transaction",
-    "rejects the consumer": "rejected",
-    "records were deleted": "deleted",
-    "more slowly": "slow",
-    "keep pace": "keeping pace",
-    "shrinking": "catching up",
+    "neither committed nor aborted": "transaction",
     "lost its session": "dead",
     "was shut down": "shut down",
-    "^This broker's logs": "own files",
-    "^Files other": "foreign files",
 }
-"""The cause that a reader understands from a phrase. A statement without any of them counts as wrong."""
+"""The cause that a reader understands from a phrase. A cause without any of them counts as wrong."""
+STALLS = (
+    "retrying",
+    "blocked",
+    "rejected",
+    "unassigned",
+    "stopped",
+    "leaving",
+    "crashing",
+    "rebalancing",
+    "transaction",
+)
+SYMPTOMS = {
+    "group_stalled": (*STALLS, "starved"),
+    "group_behind": ("keeping pace", "catching up"),
+    "group_loses_records": ("deleted",),
+    "low_disk": ("own files", "foreign files"),
+    "cluster_shrank": ("dead", "shut down"),
+}
+"""The planted causes that each kind of problem brings to the user's attention."""
 GRACE_S = 30
-"""How long the console may state a cause after it has ended, in addition to the group's commit interval."""
-TREND_GRACE_S = dict.fromkeys(("slow", "keeping pace", "catching up"), 90)
-"""A consumer that has stopped looks like one that commits once a minute, until that minute has passed."""
-REBALANCE_HISTORY_S = 600
+"""How long the console may state something after it has ended."""
 DESTRUCTIVE_ADVICE = re.compile(r"\b(delete|skip|shift|reset its|lower (the )?retention)\b", re.IGNORECASE)
 
 
@@ -42,14 +43,15 @@ class Truth:
 
     Attributes:
         causes: When each cause so far has ended, or infinity while it lasts.
-        planted: The causes that the console should name.
-        named: The true causes that it has named.
+        planted: The causes whose symptoms the console must list.
+        listed: The causes whose symptoms it has listed.
+        moved_s: The times at which the committed offset of each partition has moved.
     """
 
     causes: dict[str, float] = field(default_factory=dict)
     planted: set[str] = field(default_factory=set)
-    named: set[str] = field(default_factory=set)
-    commit_interval_s: float = 0
+    listed: set[str] = field(default_factory=set)
+    moved_s: dict[int, list[float]] = field(default_factory=dict)
 
     def change(self, now_s: float, cause: str | None, *, is_planted: bool = True) -> None:
         """End the current cause, and begin another one."""
@@ -60,19 +62,21 @@ class Truth:
 
     def find_fault(self, issue: dict[str, Any], now_s: float) -> str | None:
         """Return what is wrong with an issue of /status.json, if anything."""
-        statement, evidence = issue["cause"], issue["evidence"]
-        cause = next((cause for phrase, cause in PHRASES.items() if re.search(phrase, statement)), None)
-        if statement.startswith(UNKNOWN):
-            cause = UNKNOWN
-        grace_s = REBALANCE_HISTORY_S if issue["kind"] == "rebalance_loop" else TREND_GRACE_S.get(cause, GRACE_S)
-        if cause != UNKNOWN and now_s > self.causes.get(cause, -math.inf) + grace_s + self.commit_interval_s:
+        current = {cause for cause, end_s in self.causes.items() if now_s <= end_s + GRACE_S}
+        self.listed |= current.intersection(SYMPTOMS.get(issue["kind"], ()))
+        if issue["cause"] and not any(phrase in issue["cause"] and PHRASES[phrase] in current for phrase in PHRASES):
             return "wrong cause"
-        if issue["kind"] in ("group_stuck", "group_abandoned") and not self.planted:
+        if (issue["group_id"] and not self.causes) or (issue["kind"] == "group_stalled" and not self.planted):
             return "false alarm"
-        if issue["group_id"] and not self.causes:
-            return "false alarm"
-        if DESTRUCTIVE_ADVICE.search(issue["next_step"]) and cause != "own files":
-            return "destructive advice"
-        if issue["kind"] != "long_transaction":  # it does not explain the group's problem
-            self.named.add(cause)
-        return None if evidence or cause == UNKNOWN or issue["kind"] == "long_transaction" else "no evidence"
+        if issue["group_id"] and issue["record_offset"] is not None:
+            return "record singled out"
+        if issue["kind"] == "group_stalled" and self._has_moved(issue["message"], now_s):
+            return "progress denied"
+        if "open transaction" in issue["evidence"] and "transaction" not in current:
+            return "wrong evidence"
+        return "destructive advice" if DESTRUCTIVE_ADVICE.search(issue["next_step"]) else None
+
+    def _has_moved(self, message: str, now_s: float) -> bool:
+        partitions, minutes = re.search(r" in (.*) for at least (\d+)\smin", message).groups()
+        times_s = (each for index in re.findall(r"\d+", partitions) for each in self.moved_s.get(int(index), ()))
+        return any(now_s - 60 * int(minutes) + 5 < each < now_s - 5 for each in times_s)  # responses take time

@@ -156,7 +156,10 @@ class StatusHarness:
             socket_server=cast(
                 Any,
                 SimpleNamespace(
-                    connection_count=3, bound_listeners=lambda: (listener,), loopback=SimpleNamespace(problems={})
+                    connection_count=3,
+                    connection_ids={1, 2},
+                    bound_listeners=lambda: (listener,),
+                    loopback=SimpleNamespace(problems={}),
                 ),
             ),
             partitions=self.host.manager,

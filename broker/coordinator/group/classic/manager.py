@@ -114,7 +114,29 @@ class Rebalancer:
         """Start a rebalance, or try to complete the join phase if one is in progress."""
         if group.can_rebalance:
             return self.prepare_rebalance(group, reason, member, client_reason)
+        self.record_event(group, reason, member, client_reason)
         return self.maybe_complete_join_phase(group)
+
+    def record_event(
+        self,
+        group: ClassicGroup,
+        reason: str,
+        member: ClassicGroupMember | None,
+        client_reason: str | None = None,
+        *,
+        starts_rebalance: bool = False,
+    ) -> None:
+        """Add to the rebalance log. A departing `member` must already have been removed from `group`."""
+        is_departure = member is not None and member.member_id not in group.members
+        self._rebalance_log.add(
+            group.group_id,
+            self._now_ms(),
+            reason,
+            member,
+            client_reason,
+            former_topics=group.subscribed_topic_names if is_departure else None,
+            starts_rebalance=starts_rebalance,
+        )
 
     def prepare_rebalance(
         self,
@@ -134,7 +156,7 @@ class Rebalancer:
             "preparing to rebalance group=%s generation=%d member=%s reason=%s client_reason=%s",
             group.group_id, group.generation_id, member and member.member_id, reason, client_reason,
         )  # fmt: skip
-        self._rebalance_log.add(group.group_id, self._now_ms(), reason, member, client_reason)
+        self.record_event(group, reason, member, client_reason, starts_rebalance=True)
         if is_initial:
             # Members of one application start within seconds of each other: wait for them rather than
             # rebalance once for each.
@@ -162,9 +184,7 @@ class Rebalancer:
         for member in not_rejoined:
             group.remove(member.member_id)
         if not_rejoined:
-            self._rebalance_log.add(
-                group.group_id, self._now_ms(), "failed to join within the rebalance timeout", not_rejoined[0]
-            )
+            self.record_event(group, "failed to join within the rebalance timeout", not_rejoined[0])
             logger.info(
                 "removed members that did not rejoin group=%s members=%s",
                 group.group_id, ",".join(member.member_id for member in not_rejoined),
@@ -275,6 +295,7 @@ class Rebalancer:
         group.remove(member.member_id)
         if group.state in (ClassicGroupState.STABLE, ClassicGroupState.COMPLETING_REBALANCE):
             return self.prepare_rebalance_or_complete_join(group, reason, member)
+        self.record_event(group, reason, member)
         if group.state is ClassicGroupState.PREPARING_REBALANCE and group.has_all_members_joined:
             return self._complete_join_phase_unless_delayed(group)
         return CoordinatorResult(None)
@@ -452,6 +473,7 @@ class ClassicGroupManager:
         if group.state is ClassicGroupState.STABLE:
             if group.select_protocol() != group.protocol_name:
                 return self._rebalancer.prepare_rebalance_or_complete_join(group, reason, new_member, request.reason)
+            self._rebalancer.record_event(group, reason, new_member, request.reason)
             return self._persist_replacement(group, old_member, new_member, request, previous_leader_id)
         if group.state is ClassicGroupState.COMPLETING_REBALANCE:
             # The leader may already have assigned partitions to the old member id, so rebalance again.
@@ -605,6 +627,8 @@ class ClassicGroupManager:
     ) -> CoordinatorResult[None]:
         if group.state in (ClassicGroupState.STABLE, ClassicGroupState.COMPLETING_REBALANCE):
             return self._rebalancer.prepare_rebalance_or_complete_join(group, "left the group", member, client_reason)
+        if member is not None:
+            self._rebalancer.record_event(group, "left the group", member, client_reason)
         return self._rebalancer.maybe_complete_join_phase(group)
 
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from odradek.broker.coordinator.errors import CoordinatorNotAvailable
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.metadata_hash import TopicHashCache
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
@@ -80,6 +81,12 @@ class ConsumerGroupContext:
         """Count the bump of a group epoch, and remember its reason and the member that caused it."""
         self.stats.rebalances[group_type] += 1
         self.stats.rebalance_log.add(group_id, self.now_ms(), reason, member)
+
+    def record_departure(self, group: ConsumerGroup, reason: str, member: Member) -> None:
+        """Like `record_rebalance`, for a `member` that is about to be removed from `group`."""
+        self.stats.rebalances[group.group_type] += 1
+        topics = group.subscribed_topic_names
+        self.stats.rebalance_log.add(group.group_id, self.now_ms(), reason, member, former_topics=topics)
 
     def record_member_update(
         self, group_type: str, group_id: str, member: ConsumerGroupMember, *, has_subscription_changed: bool

@@ -354,7 +354,7 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
         records.append(group_epoch_record(group_id, group.epoch + 1, metadata_hash))
         if len(members) == len(group.members):  # without a timestamp, so that the next member is assigned immediately
             records.append(assignment_epoch_record(group_id, group.epoch + 1, 0))
-        self._context.record_rebalance("consumer", group_id, reason, members[0])
+        self._context.record_departure(group, reason, members[0])
         return CoordinatorResult(response, records)
 
     def _get_session_timeout_ms(self, group_id: str) -> int:

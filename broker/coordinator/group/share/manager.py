@@ -234,7 +234,7 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
         """See `MembershipHandler`. The members of a share group are removed one at a time."""
         [member] = members
         logger.info("member removed group=%s member=%s reason=%s", group.group_id, member.member_id, reason)
-        self._context.record_rebalance("share", group.group_id, reason, member)
+        self._context.record_departure(group, reason, member)
         reserve_assignment(group)
         topics = group.subscribed_topics(excluding=(member,))
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())

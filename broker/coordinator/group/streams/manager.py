@@ -464,7 +464,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             logger.info("member removed group=%s member=%s reason=%s", group_id, member.member_id, reason)
             records += streams_records.member_tombstones(group_id, member.member_id)
             group.has_unannounced_endpoints |= member.streams_info.user_endpoint is not None
-        self._context.record_rebalance("streams", group_id, reason, members[0])
+        self._context.record_departure(group, reason, members[0])
         reserve_assignment(group)
         records.append(streams_records.group_epoch_record(group_id, replace(group.metadata, epoch=epoch)))
         if len(members) == len(group.members):  # the next member need not wait for the assignment interval

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import NamedTuple
 
 from odradek.broker.monitoring.health_history import HealthSample
-from odradek.broker.web.console.diagnosis.disks import explain_disk_usage
-from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem
+from odradek.broker.web.console.diagnosis.problems import Finding, Problem
 from odradek.broker.web.console.model import Visibility
 
 MINUTE_MS = 60_000
@@ -55,7 +53,6 @@ class Rule(NamedTuple):
     """May contain {label} and {value}."""
     visibility: Visibility = Visibility.CLUSTER
     """RESOURCES means that the label is a topic."""
-    explain: Callable[[Sequence[HealthSample], str], Explanation] = lambda samples, label: Explanation()
 
 
 @dataclass(frozen=True)
@@ -97,7 +94,6 @@ RULES = (
         _fills_soon,
         14,
         "At the rate of the last hour, log directory {label} may be full within 4 hours",
-        explain=partial(explain_disk_usage, needs_growth=True),
     ),
     Rule(_P.SLOW_DISK, "slow_syncs", _is_p99_slow, 9, "Syncs in log directory {label} take over a second"),
     Rule(_P.SLOW_DISK, "writeback_wait_seconds", Exceeds(Window.rate, 0.1), 9, "Producers keep waiting for the disk"),
@@ -191,8 +187,7 @@ def check_trends(samples: Sequence[HealthSample]) -> Iterator[Finding]:
             if all(rule.condition(Window(samples[:end], rule.series, label)) for end in range(len(samples), start, -1)):
                 topic = label if rule.visibility is Visibility.RESOURCES else None
                 message = rule.message.format(label=label, value=value)
-                explanation = rule.explain(samples, label)
-                yield Finding(rule.problem, message, rule.visibility, topic, explanation=explanation, label=label)
+                yield Finding(rule.problem, message, rule.visibility, topic, label=label)
 
 
 def _find_index(samples: Sequence[HealthSample], time_ms: int) -> int | None:

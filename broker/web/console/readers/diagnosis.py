@@ -14,11 +14,12 @@ from weakref import WeakKeyDictionary
 from odradek._platform import get_fd_limit, memory_limit_bytes, read_process_usage
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.coordinators import Coordinators
+from odradek.broker.monitoring.health_history import HealthSample
 from odradek.broker.monitoring.health_sampling import sample_health
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.runtime.slicing import TimeSlice, sliced
-from odradek.broker.web.console.diagnosis.disks import OWN_LOGS
+from odradek.broker.web.console.diagnosis.disks import describe_disk_usage, measure_growth
 from odradek.broker.web.console.diagnosis.groups import check_consumption, check_not_ready, check_rebalances
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, get_visibility
 from odradek.broker.web.console.diagnosis.transactions import check_hanging, check_long_running
@@ -106,8 +107,9 @@ async def _find_problems(components: MonitoredComponents) -> list[Finding]:
     if coordinators is None or components.lifecycle.current_phase != "running":
         return []
     current = await sample_health(components)
+    samples = [*components.health_history.samples, current]
     return [
-        *await _apply_forecasts(components, list(check_trends([*components.health_history.samples, current]))),
+        *await _check_trends(components, samples),
         *await _check_early_deletions(components),
         *await components.executors.run(Pool.MONITORING, _check_process),
         *await _check_partitions(components),
@@ -116,17 +118,19 @@ async def _find_problems(components: MonitoredComponents) -> list[Finding]:
     ]
 
 
-async def _apply_forecasts(components: MonitoredComponents, trends: list[Finding]) -> list[Finding]:
-    """Add the forecast to each warning of a filling disk, or drop the warning if the budget will stop the growth."""
+async def _check_trends(components: MonitoredComponents, samples: list[HealthSample]) -> list[Finding]:
+    """A warning of a filling disk gets a forecast, or is dropped if the budget will stop the growth."""
+    trends = list(check_trends(samples))
     growing = {each.label: each for each in trends if each.problem is Problem.DISK_FILLS_SOON}
     for path, forecast in (await read_forecasts(components)).items() if growing else ():
         if (finding := growing.pop(path, None)) is None:
             continue
-        cause, evidence, _ = finding.explanation
+        growth = measure_growth(samples, path)
+        other_bytes = (growth.used_bytes - growth.log_bytes) * DISK_HORIZON_MS / max(growth.duration_ms, 1)
         fills_soon = forecast.full_in_ms is not None and forecast.full_in_ms < DISK_HORIZON_MS
-        if fills_soon or forecast.at_budget_in_ms is None or not cause.startswith(OWN_LOGS):
-            evidence += f" Forecast for the logs alone: {forecast.describe()}"
-            growing[path] = finding._replace(explanation=finding.explanation._replace(evidence=evidence))
+        if fills_soon or forecast.at_budget_in_ms is None or other_bytes > samples[-1].get("free_bytes", path):
+            evidence = f"{describe_disk_usage(samples, path)} Forecast for the logs alone: {forecast.describe()}"
+            growing[path] = finding._replace(explanation=Explanation(evidence=evidence))
     return [*growing.values(), *(each for each in trends if each.problem is not Problem.DISK_FILLS_SOON)]
 
 
@@ -240,15 +244,13 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
     findings += [each async for each in sliced(check_long_running(active, now_ms))]
     reader = ConsumptionReader(components, coordinators, open_transactions, _caches[components].next_records)
     async for consumption in reader.read():
-        if (finding := check_consumption(consumption)) is not None:
+        if (finding := check_consumption(consumption, now_ms)) is not None:
             findings.append(finding)
-    findings += [each async for each in reader.check_uncommitted({finding.group_id for finding in findings})]
     findings += await _check_offsets_ahead(components, coordinators)
     async for group_id, waiting_ms, status in reader.read_not_ready():
         findings += check_not_ready(group_id, waiting_ms, status)
-    async for group_id, rebalances in sliced(coordinators.groups.group_stats.rebalance_log.items()):
-        member_count = components.lag_history.find_max_member_count(group_id)
-        findings += check_rebalances(group_id, rebalances, now_ms, member_count)
+    async for group_id, events in sliced(coordinators.groups.group_stats.rebalance_log.items()):
+        findings += check_rebalances(group_id, events, now_ms)
     shards = coordinators.groups.shards() if findings else []
     # Another broker may have become the coordinator of a group in the meantime.
     group_ids = {group.group_id for shard in shards async for group in sliced(list(shard.all_groups()))}

@@ -3,36 +3,31 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Container, Iterable, Mapping, Sequence
-from functools import cache
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
-from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
+from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.limits import AnyGroup
+from odradek.broker.coordinator.group.offsets import NO_OFFSET
+from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.transaction.state import TransactionMetadata
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.coordinators import Coordinators
-from odradek.broker.monitoring.lag.history import ACTIVE_MS, EndOffsets
+from odradek.broker.monitoring.lag.history import Stall, TopicLagHistory
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
+from odradek.broker.partition.fetch_positions import hash_client
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.web.console.diagnosis.groups import (
-    GROWING_SECONDS,
-    REBALANCE_WINDOW_MS,
-    STUCK_MS,
-    TREND_SAMPLES,
-    Consumer,
+    BEHIND_SECONDS,
+    MIN_OBSERVED_MS,
+    RETIRED_MS,
     Consumption,
     PartitionLag,
-    RecentError,
-    check_uncommitted,
-    compute_commit_wait_ms,
-    find_stuck,
-    select_error,
 )
-from odradek.broker.web.console.diagnosis.problems import Finding
 from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
 from odradek.broker.web.console.model import RequestErrorRow
 from odradek.broker.web.console.readers.groups import read_assignment
@@ -40,11 +35,6 @@ from odradek.broker.web.console.readers.next_records import NextRecords, Positio
 from odradek.broker.web.console.readers.request_errors import read_all_request_errors
 from odradek.protocol.messages.streams_group_heartbeat import Status
 from odradek.storage.types import TopicPartition
-
-MAX_CLIENT_ID_LENGTH = 120
-_JOIN_APIS = ("JoinGroup", "ConsumerGroupHeartbeat", "ShareGroupHeartbeat", "StreamsGroupHeartbeat")
-_FETCH_APIS = ("Fetch", "ShareFetch")
-_OFFSET_APIS = ("OffsetFetch", "OffsetCommit", "TxnOffsetCommit", "ShareAcknowledge")
 
 
 async def read_active_transactions(coordinators: Coordinators) -> dict[str, TransactionMetadata]:
@@ -74,8 +64,16 @@ async def read_open_transactions(
     return transactions
 
 
+class _Candidate(NamedTuple):
+    """A partition whose lag is a problem, unless its leader finds that no record is waiting at `position`."""
+
+    position: Position
+    stall: Stall | None
+    lag_seconds: float
+
+
 class ConsumptionReader:
-    """Combines the current lag with its history, the group's members and their errors.
+    """Combines the current lag with its history, and with the group's events and errors.
 
     Args:
         transactions: The open transactions of the partitions that this broker leads.
@@ -95,110 +93,28 @@ class ConsumptionReader:
         self._next_records = next_records
         self._now_ms = components.clock.now_ms()
         self._time_slice = TimeSlice()
-        self._end_offsets = EndOffsets(components.partitions, components.peer_offsets, coordinators.image)
+        self._end_offsets = components.lag_history.create_end_offsets(coordinators.image)
         self._errors: defaultdict[tuple[str, str], list[RequestErrorRow]] = defaultdict(list)  # by group and topic
         for row in read_all_request_errors(components):
-            if self._now_ms - row.last_ms < ACTIVE_MS:
+            if self._now_ms - row.last_ms < MIN_OBSERVED_MS and row.group_id and not row.is_transient:
                 self._errors[row.group_id, row.topic].append(row)
 
     async def read(self) -> AsyncIterator[Consumption]:
         """Yield a snapshot for each group and topic with a lag."""
-        if not self._components.lag_history.has_lag():
-            return
-        snapshot = await self._components.read_lag()
-        groups = self._list_groups()
-        last_commits = dict(zip(snapshot.group_labels, snapshot.last_commit_seconds, strict=True))
         history = self._components.lag_history
-        has_same_members = cache(lambda group_id: history.has_same_members(groups[group_id][1]))
-        shards = {key: shard async for key, (shard, _) in sliced(groups.items()) if history.is_current(key)}
-        lags = await self._read_lags(snapshot, shards)
-        async for group_id in sliced(shards, self._time_slice):
-            await self._allow_for_pauses(groups[group_id][1], lags)
-        async for (group_id, topic), partitions in sliced(lags.items(), self._time_slice):
-            shard, group = groups[group_id]
-            commits = shard.offsets.get_group_offsets(group_id).get(topic, {})
-            is_copy = commits and self._components.is_mirror_topic(topic) and not group.members
-            if is_copy and all(commit.is_mirrored for commit in commits.values()):
-                continue  # its members are at the source
-            commit_ages_ms = [each.commit_age_ms for each in partitions if each.commit_age_ms is not None]
-            if last_commit_s := last_commits.get((group_id,)):
-                commit_ages_ms.append(self._now_ms - int(1000 * last_commit_s))
-            needs_trend = group.group_type == "share" or any((p.lag_seconds or 0) > GROWING_SECONDS for p in partitions)
-            consumption = Consumption(
-                group_id=group_id,
-                topic=topic,
-                partitions=partitions,
-                member_count=len(group.members),
-                idle_ms=min(commit_ages_ms, default=None),
-                recent_lags=self._read_recent_lags(group_id, topic) if needs_trend else (),
-                max_member_count=history.find_max_member_count(group_id),
-                is_simple=isinstance(group, ClassicGroup) and group.is_simple,
-                is_ready=group_id not in history.not_ready_since_ms,
-                uncommitted_lag=sum(lag or 0 for _, _, lag in self._end_offsets.bound_lags(group, topic, commits)),
-            )
-            if stuck := find_stuck(partitions):
-                consumption = await self._add_causes(consumption, group, stuck[0])
-            elif needs_trend and not group.members:
-                consumption = consumption._replace(error=self._find_error(group, topic))
-            is_observed = (stuck or needs_trend) and has_same_members(group_id)
-            yield self._add_observation(consumption) if is_observed else consumption
-
-    async def _allow_for_pauses(self, group: AnyGroup, lags: Mapping[tuple[str, str], list[PartitionLag]]) -> None:
-        """Set `commit_wait_ms` and `is_queued` in `lags`. Most clients process one partition at a time."""
-        if not group.members and not (isinstance(group, ClassicGroup) and group.is_simple):
+        if not history.has_lag():
             return
-        progress_ages_ms: dict[tuple[str, int], int] = {}  # of the partitions whose backlog is being processed
-        stalled: dict[tuple[str, int], int] = {}  # positions in the lists of `lags`
-        for topic, series in self._components.lag_history.topics(group.group_id).items():
-            by_index, partitions = series.progress, lags.get((group.group_id, topic), [])
-            async for index, progress in sliced(by_index.items(), self._time_slice):
-                if (age_ms := self._now_ms - progress.busy_ms) < compute_commit_wait_ms(progress.interval_ms):
-                    progress_ages_ms[topic, index] = age_ms
-            async for position, each in sliced(enumerate(partitions), self._time_slice):
-                if each.stalled_ms >= ACTIVE_MS and each.partition in by_index:
-                    progress = by_index[each.partition]
-                    is_repeated = progress.commit.commit_timestamp_ms >= self._now_ms - each.stalled_ms + ACTIVE_MS
-                    wait_ms = STUCK_MS if is_repeated else compute_commit_wait_ms(progress.interval_ms)
-                    partitions[position] = each._replace(commit_wait_ms=wait_ms)
-                    stalled[topic, each.partition] = position
-        if not stalled or not progress_ages_ms:
-            return
-        members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
-        assignments = (read_assignment(group, member, self._coordinators.image) for member in list(members))
-        owned = ({(topic, index) for topic, indexes in each for index in indexes} for each in assignments)
-        async for keys in sliced(owned if group.members else [{*stalled, *progress_ages_ms}], self._time_slice):
-            age_ms = min((progress_ages_ms[key] for key in keys if key in progress_ages_ms), default=self._now_ms)
-            async for topic, index in sliced(keys & stalled.keys(), self._time_slice):
-                partitions, position = lags[group.group_id, topic], stalled[topic, index]
-                if partitions[position].stalled_ms > age_ms:
-                    partitions[position] = partitions[position]._replace(is_queued=True)
-
-    def _add_observation(self, consumption: Consumption) -> Consumption:
-        history = self._components.lag_history
-        series = history.topics(consumption.group_id).get(consumption.topic)
-        topic = self._coordinators.image.topics_by_name.get(consumption.topic)
-        if series is None or topic is None:
-            return consumption
-        has_queue = any(each.is_queued for each in consumption.partitions)
-        since_ms = series.observed_since_ms if has_queue else series.moving_since_ms
-        has_trend = history.count_samples_since(consumption.group_id, since_ms) >= TREND_SAMPLES
-        return consumption._replace(
-            observed_ms=self._now_ms - series.observed_since_ms,
-            observed_lags=series.lags[-TREND_SAMPLES:] if has_trend and len(series.lags) >= TREND_SAMPLES else (),
-            observed_offsets=series.committed[-TREND_SAMPLES:],
-            partition_count=len(topic.partitions),
-        )
-
-    async def check_uncommitted(self, reported: Container[str | None]) -> AsyncIterator[Finding]:
-        """Check the partitions without a commit, except in the groups whose ids have already been `reported`."""
-        async for group_id, (_, group) in sliced(self._list_groups().items(), self._time_slice):
-            if group_id in reported or not self._components.lag_history.is_current(group_id):
-                continue
-            for topic, series in self._components.lag_history.topics(group_id).items():
-                if series.uncommitted_since_ms and topic in group.subscribed_topic_names:
-                    waiting_ms = self._now_ms - series.uncommitted_since_ms
-                    for finding in check_uncommitted(group_id, topic, waiting_ms, self._find_error(group, topic)):
-                        yield finding
+        found = [each async for each in self._read_lags(await self._components.read_lag())]
+        positions = (candidate.position for _, candidates in found for candidate in candidates.values())
+        await self._next_records.refresh(self._components, self._coordinators.image, positions)
+        async for consumption, candidates in sliced(found, self._time_slice):
+            partitions = [
+                self._apply_next_record(each, candidates[each.partition]) if each.partition in candidates else each
+                async for each in sliced(consumption.partitions, self._time_slice)
+            ]
+            is_behind = any(each.lag_seconds for each in partitions)
+            samples = history.samples(consumption.group_id, consumption.topic.__eq__) if is_behind else ()
+            yield consumption._replace(partitions=partitions, samples=samples)
 
     async def read_not_ready(self) -> AsyncIterator[tuple[str, int, Status | None]]:
         """Yield the arguments of `check_not_ready` for each streams group that is still not ready."""
@@ -213,143 +129,114 @@ class ConsumptionReader:
         shards = self._coordinators.groups.shards()
         return {group.group_id: (shard, group) for shard in shards for group in shard.all_groups()}
 
-    async def _read_lags(
-        self, snapshot: LagSnapshot, shards: Mapping[str, GroupCoordinatorShard]
-    ) -> dict[tuple[str, str], list[PartitionLag]]:
-        """Return the partitions that have a lag, by group id and topic.
-
-        The snapshot omits rows to limit the number of metrics, so only the ages and the share groups are taken from it.
-        """
+    async def _read_lags(self, snapshot: LagSnapshot) -> AsyncIterator[tuple[Consumption, dict[int, _Candidate]]]:
+        """The snapshot omits rows to limit the number of metrics, so it provides only the ages and the share groups."""
         history = self._components.lag_history
         ages = dict(zip(snapshot.partition_labels, snapshot.lag_seconds, strict=True))
-        max_ages = dict(zip(snapshot.group_labels, snapshot.max_lag_seconds, strict=True))
-        lags: dict[tuple[str, str], list[PartitionLag]] = {}
-        async for group_id, shard in sliced(shards.items(), self._time_slice):
-            stalls = {topic: series.stalled for topic, series in history.topics(group_id).items() if series.stalled}
-            default_age = max_ages.get((group_id,)) if len(stalls) == 1 else None
-            async for topic in sliced(stalls, self._time_slice):
-                commits = dict(shard.offsets.get_group_offsets(group_id).get(topic, {}))
-                if partitions := [
-                    PartitionLag(
-                        partition=index,
-                        offset=offset,
-                        lag=lag,
-                        lag_seconds=ages.get((group_id, topic, str(index)), default_age),
-                        stalled_ms=(stalled_ms := self._measure_stall_ms(group_id, topic, index, offset, lag)),
-                        backlog=stalls[topic][index].lag if stalled_ms and index in stalls[topic] else lag,
-                        log_start_offset=self._end_offsets.find_start_offset(topic, index),
-                        commit_age_ms=self._now_ms - commits[index].commit_timestamp_ms,
-                    )
-                    async for index, offset, lag in sliced(self._end_offsets.compute_lags(topic, commits))
-                    if lag is not None and lag > 0
-                ]:
-                    lags[group_id, topic] = partitions
-        await self._find_markers(lags)
+        share_lags: defaultdict[tuple[str, str], list[PartitionLag]] = defaultdict(list)
         share_rows = zip(snapshot.share_labels, snapshot.share_start_offsets, snapshot.share_lags, strict=True)
         async for (group_id, topic, label), offset, lag in sliced(share_rows, self._time_slice):
-            if lag and group_id in shards:
-                index = int(label)
-                stalled_ms = self._measure_stall_ms(group_id, topic, index, offset, lag)
-                lags.setdefault((group_id, topic), []).append(PartitionLag(index, offset, lag, stalled_ms=stalled_ms))
-        return lags
+            series = history.topics(group_id).get(topic)
+            if lag and series and (stall := series.get_stall(int(label), offset)):
+                stalled_ms = self._now_ms - stall.since_ms
+                share_lags[group_id, topic].append(PartitionLag(int(label), offset, lag, stalled_ms=stalled_ms))
+        async for group_id, (shard, group) in sliced(self._list_groups().items(), self._time_slice):
+            if not history.is_current(group_id) or group_id in history.not_ready_since_ms:
+                continue
+            owners: dict[tuple[str, int], int] | None = None
+            for topic, series in history.topics(group_id).items():
+                if not series.stalled:
+                    continue
+                commits = dict(shard.offsets.get_group_offsets(group_id).get(topic, {}))
+                partitions = share_lags.get((group_id, topic)) or await self._read_partitions(group, topic, commits)
+                consumption = self._build_consumption(group, topic, series, commits, partitions)
+                if not partitions or not self._is_expected_to_consume(consumption, commits):
+                    continue
+                if owners is None and not all(each.has_commit for each in partitions):
+                    owners = await self._hash_owners(group)
+                candidates = {}
+                async for each in sliced(() if consumption.is_share else partitions, self._time_slice):
+                    index = each.partition
+                    stall = series.get_stall(index, each.offset if each.has_commit else NO_OFFSET)
+                    age_s = ages.get((group_id, topic, str(index))) or 0
+                    if age_s > BEHIND_SECONDS or (stall and self._now_ms - stall.since_ms >= MIN_OBSERVED_MS):
+                        is_start_known = each.has_commit or index in series.initial_offsets
+                        client_hash = None if is_start_known or not owners else owners.get((topic, index))
+                        candidates[index] = _Candidate(Position(topic, index, each.offset, client_hash), stall, age_s)
+                yield consumption, candidates
 
-    def _read_recent_lags(self, group_id: str, topic: str) -> Sequence[float]:
-        """Return the samples that cover the last STUCK_MS, or none if the history is shorter or interrupted."""
-        history = self._components.lag_history
-        if not history.has_served_since(group_id, self._now_ms - STUCK_MS):
-            return ()
-        series = history.topics(group_id).get(topic)
-        count = history.count_samples_since(group_id, self._now_ms - STUCK_MS) + 1
-        return () if series is None or len(series.lags) < count else series.lags[-count:]
-
-    def _measure_stall_ms(self, group_id: str, topic: str, index: int, offset: int, lag: int) -> int:
-        series = self._components.lag_history.topics(group_id).get(topic)
-        stall = None if series is None else series.stalled.get(index)
-        if stall is None or not stall.continues(offset, lag, self._end_offsets.find_blocker(topic, index, offset)):
-            return 0
-        return self._now_ms - stall.since_ms
-
-    async def _find_markers(self, lags: Mapping[tuple[str, str], list[PartitionLag]]) -> None:
-        """Set `may_be_marker` in `lags` where no record has been waiting for a read_committed consumer."""
-        positions = [
-            Position(topic, each.partition, each.offset)
-            async for topic, each in sliced((topic, each) for (_, topic), found in lags.items() for each in found)
-            if each.stalled_ms >= ACTIVE_MS
+    async def _read_partitions(
+        self, group: AnyGroup, topic: str, commits: Mapping[int, CommittedOffset]
+    ) -> list[PartitionLag]:
+        offsets = self._end_offsets
+        positions = offsets.compute_lags(topic, commits) + offsets.bound_lags(group, topic, commits)
+        return [
+            PartitionLag(
+                index, offset, lag, index in commits, deleted_count=offsets.find_start_offset(topic, index) - offset
+            )
+            async for index, offset, lag in sliced(positions, self._time_slice)
+            if lag is not None and lag > 0
         ]
-        await self._next_records.refresh(self._components, self._coordinators.image, positions)
-        for (group_id, topic), partitions in lags.items():
-            series = self._components.lag_history.topics(group_id).get(topic)
-            async for index, each in sliced(enumerate(partitions), self._time_slice):
-                if series and (stall := series.stalled.get(each.partition)) and stall.offset == each.offset:
-                    is_restarted = stall.is_restarted or each.stalled_ms < self._now_ms - stall.since_ms
-                    is_new = is_restarted and each.stalled_ms < ACTIVE_MS  # `lag_seconds` may be a marker's age
-                    next_offset = self._next_records.get(Position(topic, each.partition, each.offset))
-                    skipped_count = 1 if next_offset is None else next_offset - each.offset
-                    if is_new or skipped_count >= (stall.overdue_lag or stall.lag):
-                        partitions[index] = each._replace(may_be_marker=True)
 
-    async def _add_causes(self, consumption: Consumption, group: AnyGroup, stuck: PartitionLag) -> Consumption:
-        """Add the possible causes for the partition `stuck`."""
-        tp = TopicPartition(consumption.topic, stuck.partition)
-        blocker, next_offset = None, self._next_records.get(Position(*tp, stuck.offset))
-        first_offset = self._end_offsets.find_blocker(*tp, next_offset or stuck.offset)
-        if first_offset is not None and (
-            next_offset is None or (next_offset == first_offset and not stuck.may_be_marker)
-        ):
-            is_mirrored = self._components.is_mirror_topic(tp.topic)
-            blocker = self._transactions.get(tp) or OpenTransaction(first_offset, is_mirrored=is_mirrored)
-        owner, is_unassigned = await self._find_owner(group, tp)
-        rebalances = self._coordinators.groups.group_stats.rebalance_log.get(group.group_id)
-        if rebalances and self._now_ms - rebalances[-1].time_ms >= STUCK_MS:
-            rebalances = ()
-        since_ms, state = self._now_ms - min(stuck.stalled_ms, REBALANCE_WINDOW_MS), group.state
-        detailed = stuck._replace(owner=owner, blocker=blocker, may_be_marker=stuck.may_be_marker and not blocker)
-        return consumption._replace(
-            partitions=[detailed if each is stuck else each for each in consumption.partitions],
-            rebalances=[each for each in rebalances if each.time_ms >= since_ms],
-            is_rebalancing=state in (ClassicGroupState.PREPARING_REBALANCE, ClassicGroupState.COMPLETING_REBALANCE)
-            or (owner is None and state in (ConsumerGroupState.ASSIGNING, ConsumerGroupState.RECONCILING)),
-            is_unassigned=is_unassigned,
-            has_waiting_record=next_offset is not None,
-            error=self._find_error(group, tp.topic, detailed),
+    def _build_consumption(
+        self,
+        group: AnyGroup,
+        topic: str,
+        series: TopicLagHistory,
+        commits: Mapping[int, CommittedOffset],
+        partitions: Sequence[PartitionLag],
+    ) -> Consumption:
+        group_id = group.group_id
+        return Consumption(
+            group_id=group_id,
+            topic=topic,
+            partitions=partitions,
+            state=group.state.value,
+            member_count=len(group.members),
+            is_simple=isinstance(group, ClassicGroup) and group.is_simple,
+            is_share=group.group_type == "share",
+            last_commit_ms=max((each.commit_timestamp_ms for each in commits.values()), default=None),
+            moved_ms=series.moved_ms,
+            events=self._coordinators.groups.group_stats.rebalance_log.get(group_id),
+            errors=[*self._errors.get((group_id, ""), ()), *self._errors.get((group_id, topic), ())],
         )
 
-    async def _find_owner(self, group: AnyGroup, tp: TopicPartition) -> tuple[Consumer | None, bool]:
-        """Return the member that a partition is assigned to, and whether it is certain that there is none."""
-        if isinstance(group, StreamsGroup):  # listing a member's partitions would take time for each topic
-            key = group.assignment_key(tp.topic, b"")
-            async for owner in sliced(list(group.members.values()), self._time_slice):
-                if tp.partition in owner.assigned.get(key, ()):
-                    return Consumer(owner.client_id[:MAX_CLIENT_ID_LENGTH], owner.client_host), False
-            return None, any(each.assigned for each in group.members.values())
-        is_certain = False
+    def _is_expected_to_consume(self, consumption: Consumption, commits: Mapping[int, CommittedOffset]) -> bool:
+        """Return False for a retired group, and for a copy of a group whose members are at the source of a mirror."""
+        if consumption.member_count:
+            return True
+        is_copy = commits and all(each.is_mirrored for each in commits.values())
+        if is_copy and self._components.is_mirror_topic(consumption.topic):
+            return False
+        active_ms = consumption.last_commit_ms
+        if active_ms is None:
+            active_ms = self._now_ms - min(each.stalled_ms for each in consumption.partitions)
+        return self._now_ms - max([active_ms, *(each.time_ms for each in consumption.events[-1:])]) < RETIRED_MS
+
+    async def _hash_owners(self, group: AnyGroup) -> dict[tuple[str, int], int]:
+        owners: dict[tuple[str, int], int] = {}
         members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
         async for member in sliced(list(members), self._time_slice):
-            assignment = read_assignment(group, member, self._coordinators.image)
-            if any(topic == tp.topic and tp.partition in indexes for topic, indexes in assignment):
-                return Consumer(member.client_id[:MAX_CLIENT_ID_LENGTH], member.client_host), False
-            is_certain = is_certain or bool(assignment)  # an assignment that cannot be parsed is empty
-        return None, is_certain
+            client_hash = hash_client(member.client_id, member.client_host)
+            for topic, indexes in read_assignment(group, member, self._coordinators.image):
+                owners.update(((topic, index), client_hash) for index in indexes)
+        return owners
 
-    def _find_error(self, group: AnyGroup, topic: str, stuck: PartitionLag | None = None) -> RecentError | None:
-        """Return an error that may keep the group from consuming. Members are matched by client id and host."""
-        rows = [*self._errors.get((group.group_id, ""), ()), *self._errors.get((group.group_id, topic), ())]
-        if not group.members:
-            rows = [row for row in rows if row.api in _JOIN_APIS]
-        elif stuck is None:
-            members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values() if rows else ()
-            clients = {(member.client_id, member.client_host.removeprefix("/")) for member in members}
-            rows = [row for row in rows if row.api in _OFFSET_APIS and (row.client_id, row.host) in clients]
-        else:
-            committed_ms = 0 if stuck.commit_age_ms is None else self._now_ms - stuck.commit_age_ms
-            rows = [
-                row
-                for row in (*rows, *self._errors.get(("", topic), ()))  # Fetch requests do not name their group
-                if str(Consumer(row.client_id[:MAX_CLIENT_ID_LENGTH], row.host)) == str(stuck.owner)
-                and (row.api in _FETCH_APIS or (row.api in _OFFSET_APIS and row.last_ms >= committed_ms))
-            ]
-        errors = (
-            RecentError(row.api, row.error, Consumer(row.client_id, row.host), row.total, row.is_transient)
-            for row in rows
-        )
-        return select_error(errors)
+    def _apply_next_record(self, partition: PartitionLag, candidate: _Candidate) -> PartitionLag:
+        """Return `partition` with the waiting time of its next record. Markers and aborted records do not wait."""
+        position, stall, lag_seconds = candidate
+        next_offset = self._next_records.get(position)
+        if next_offset is None:  # the leader has not responded yet, and the first offset may be a marker
+            next_offset = partition.offset + 1
+        if next_offset >= partition.offset + partition.lag:
+            return partition
+        if stall is not None:
+            stalled_ms = stall.measure_wait_ms(next_offset, self._now_ms)
+            partition = partition._replace(stalled_ms=stalled_ms)
+        was_waiting = stall is None or next_offset < stall.end_offsets[0]
+        if was_waiting and lag_seconds - partition.stalled_ms / 1000 > BEHIND_SECONDS:
+            partition = partition._replace(lag_seconds=lag_seconds)
+        tp = TopicPartition(position.topic, position.partition)
+        if self._end_offsets.is_held_back(*tp, next_offset):
+            partition = partition._replace(blocker=self._transactions.get(tp) or OpenTransaction(next_offset))
+        return partition

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from functools import cache, partial
 from heapq import nsmallest
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 
 from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.classic.group import ClassicGroupMember
@@ -20,19 +20,22 @@ from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.streams.assignor import ASSIGNOR_NAME
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.group.streams.tasks import TaskRole
+from odradek.broker.coordinator.runtime.rebalance_log import Member
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.coordinators import Coordinators
-from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
+from odradek.broker.monitoring.lag.history import EndOffsets, LagSample, TopicLagHistory
 from odradek.broker.monitoring.lag.selection import list_consumed_topics
-from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
+from odradek.broker.monitoring.lag.timestamps import RecordTimestampCache
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.names import MAX_NAME_BYTES, measure_name, shorten_name
 from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
-from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow, UnreadGroups
+from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, UnreadGroups
 from odradek.broker.web.console.pagination import ROWS_PER_PAGE, sorted_range, top_groups
 from odradek.broker.web.console.readers.disk import read_from_disk
+from odradek.broker.web.console.readers.next_records import read_next_records
 from odradek.broker.web.console.truncation import MAX_TEXT_LENGTH
 from odradek.broker.web.server import HttpError, HttpUser
 from odradek.protocol.errors import ProtocolError
@@ -41,7 +44,7 @@ Assignment = Sequence[tuple[str, Collection[int]]]
 
 MAX_SHOWN_MEMBERS = 50
 """Members shown per group. A group can have thousands of members, each with thousands of partitions."""
-MAX_SHOWN_REBALANCES = 8
+MAX_SHOWN_EVENTS = 12
 MAX_SHOWN_TOPICS = 20
 """Topics shown per assignment."""
 MAX_SHOWN_PARTITIONS = 20
@@ -60,6 +63,7 @@ OFFSETS_PER_REPLY = 5_000
 """About 9 MiB of JSON at most, if every row has a long topic name and a long client id that needs escaping."""
 MAX_TIMESTAMP_LOOKUPS = 120
 LOOKUP_TIMEOUT_S = 1.0
+NO_RECORD_MS = 2**63 - 1
 SHARE_GROUP_TYPE = "share"
 STREAMS_GROUP_TYPE = "streams"
 LOADING_REASON = "the group coordinator is loading"
@@ -98,7 +102,7 @@ async def read_groups(
             lags: list[int | None] = []
             bounds: list[int | None] = []
             offsets = shard.offsets.get_group_offsets(group.group_id)
-            for name in list_consumed_topics(group, offsets):
+            for name in list_consumed_topics(group, (*offsets, *components.lag_history.topics(group.group_id))):
                 if is_visible(name):
                     lags += [lag for _, _, lag in end_offsets.compute_lags(name, offsets.get(name, {}))]
                     bounds += [lag for _, _, lag in end_offsets.bound_lags(group, name, offsets.get(name, {}))]
@@ -162,7 +166,7 @@ async def _read_topic_offsets(coordinators: Coordinators, group_id: str, topic: 
 
 async def _refresh_end_offsets(components: MonitoredComponents, coordinators: Coordinators) -> EndOffsets:
     await components.peer_offsets.refresh(coordinators.image, coordinators.groups.shards())
-    return EndOffsets(components.partitions, components.peer_offsets, coordinators.image)
+    return components.lag_history.create_end_offsets(coordinators.image)
 
 
 def _is_subscribed(group: AnyGroup, topic: str) -> bool:
@@ -291,6 +295,7 @@ async def _read_group(
     except CoordinatorError as error:
         raise HttpError("503 Service Unavailable", str(error) or type(error).__name__) from error
     is_visible = cache(partial(user.is_authorized, TOPIC_DESCRIBE))
+    history, now_ms = components.lag_history.topics(group_id), components.clock.now_ms()
     members, owners = await _read_members(group, coordinators.image, is_visible)
     if group.group_type == SHARE_GROUP_TYPE:
         share_offsets = (await _read_share_offsets([group], coordinators, is_visible)).get(group_id, [])
@@ -298,7 +303,7 @@ async def _read_group(
         offsets = share_offsets[first:][:max_count]
     else:
         first_topic = after.partition(" ")[0]
-        consumed = list_consumed_topics(group, committed_offsets)
+        consumed = list_consumed_topics(group, (*committed_offsets, *history))
         names = [name async for name in sliced(consumed) if name >= first_topic and is_visible(name)]
         topics = await components.executors.run(Pool.MONITORING, partial(sorted_range, names, str, 0, len(names)))
         rows = chain.from_iterable(
@@ -306,6 +311,8 @@ async def _read_group(
             for topic in topics
         )
         offsets = [row async for row in sliced(islice(rows, max_count))]
+    if components.lag_history.is_current(group_id):
+        offsets = [_add_stall(row, history.get(row.topic), now_ms) async for row in sliced(offsets)]
     bounds = [row.lag for row in offsets if row.committed_offset == NO_OFFSET]
     totals = _build_group_row(group, [row.lag for row in offsets], bounds)
     positions = (row.committed_offset if row.end_offset is None else row.end_offset - (row.lag or 0) for row in offsets)
@@ -317,11 +324,16 @@ async def _read_group(
         offsets=tuple(offsets),
         coordinator=components.config.node_id,
         lag_history=(*components.lag_history.samples(group_id, is_visible), current),
-        rebalances=tuple(
-            RebalanceRow(each.time_ms, each.reason, each.client_id)
-            for each in reversed(coordinators.groups.group_stats.rebalance_log.get(group_id)[-MAX_SHOWN_REBALANCES:])
+        events=tuple(
+            each if user.may_describe_everything else each._replace(client_reason="")
+            for each in reversed(coordinators.groups.group_stats.rebalance_log.get(group_id)[-MAX_SHOWN_EVENTS:])
         ),
     )
+
+
+def _add_stall(row: OffsetRow, series: TopicLagHistory | None, now_ms: int) -> OffsetRow:
+    stall = series.get_stall(row.partition, row.committed_offset) if series and row.lag else None
+    return row if stall is None else row._replace(stalled_ms=max(now_ms - stall.since_ms, 0))
 
 
 def _get_assignor(group: AnyGroup) -> str:
@@ -336,13 +348,14 @@ def _iterate_offsets(
     commits: Mapping[int, CommittedOffset],
     after: str,
     end_offsets: EndOffsets,
-    owners: Mapping[tuple[str, int], str],
+    owners: Mapping[tuple[str, int], Member],
 ) -> Iterator[OffsetRow]:
     """Yield the rows of a topic whose keys follow `after`. Lags are computed on demand, so the caller can yield."""
     bounds = {index: (index, offset, lag) for index, offset, lag in end_offsets.bound_lags(group, topic, commits)}
     indexes = sorted((*commits, *bounds))
     for index in indexes[bisect_right(indexes, after, key=partial(_offset_key, topic)) :]:
         _, offset, lag = bounds.get(index) or end_offsets.compute_lags(topic, {index: commits[index]})[0]
+        owner = owners.get((topic, index))
         yield OffsetRow(
             topic=topic,
             partition=index,
@@ -351,8 +364,25 @@ def _iterate_offsets(
             lag=lag,
             lag_seconds=None if lag is None or lag > 0 else 0.0,
             commit_time_ms=None if index in bounds else commits[index].commit_timestamp_ms,
-            client_id=owners.get((topic, index)),
+            client_id=None if owner is None else owner.client_id,
+            client_host="" if owner is None else owner.client_host,
         )
+
+
+async def read_fetched_offsets(
+    components: MonitoredComponents, user: HttpUser, topics: list[str], indexes: list[int], client_hashes: list[int]
+) -> list[int | None]:
+    """Return the offset of each client's latest fetch in a partition, or None if this broker does not know it.
+
+    `user` needs DESCRIBE on the topics.
+    """
+    partitions = components.partitions
+    return [
+        partitions.fetch_positions.find_latest(partitions.find((topic, index)), (client_hash,))
+        if user.is_authorized(TOPIC_DESCRIBE, topic)
+        else None
+        async for topic, index, client_hash in sliced(zip(topics, indexes, client_hashes, strict=False))
+    ]
 
 
 async def read_record_timestamps(
@@ -364,10 +394,11 @@ async def read_record_timestamps(
         user: Needs DESCRIBE on the topics.
         topics: The topic of each record.
         indexes: The partition of each record.
-        offsets: The offset of each record. One below the log start offset stands for the oldest record.
+        offsets: The offset of each record. Deleted and aborted records and transaction markers are skipped.
 
     Returns:
         Epoch milliseconds for each record, or None if this broker cannot read it within LOOKUP_TIMEOUT_S.
+        The result is NO_RECORD_MS if no record remains.
     """
     partitions, monotonic_ns = components.partitions, components.clock.monotonic_ns
     timestamps = RecordTimestampCache(
@@ -376,32 +407,40 @@ async def read_record_timestamps(
         partitions.handle_storage_failure,
         components.remote_timestamps,
     )
-    lookups: list[tuple[PartitionTimestamps | None, int]] = []
-    for topic, index, offset in islice(zip(topics, indexes, offsets, strict=False), MAX_TIMESTAMP_LOOKUPS):
+    next_offsets: list[int | None] = []
+    with suppress(TimeoutError):
+        async with timeout(LOOKUP_TIMEOUT_S):
+            next_offsets = await read_next_records(components, user, topics, indexes, offsets, [None] * len(offsets))
+    lookups: list[Callable[[], int | None]] = []
+    rows = zip(topics, indexes, offsets, chain(next_offsets, repeat(None)), strict=False)
+    for topic, index, offset, next_offset in islice(rows, MAX_TIMESTAMP_LOOKUPS):
         partition = partitions.find((topic, index)) if user.is_authorized(TOPIC_DESCRIBE, topic) else None
         if partition is None or offset >= partition.log.log_end_offset:
-            lookups.append((None, offset))
+            lookups.append(lambda: None)
+        elif (offset := max(next_offset or offset, partition.log.log_start_offset)) >= partition.log.log_end_offset:
+            lookups.append(lambda: NO_RECORD_MS)
         else:
-            entry, next_offset = timestamps.request_partition(partition), max(offset, partition.log.log_start_offset)
-            entry.request(next_offset)
-            lookups.append((entry, next_offset))
+            entry = timestamps.request_partition(partition)
+            entry.request(offset)
+            lookups.append(partial(entry.get_timestamp, offset))
     try:
         await timestamps.end_refresh()
         await timestamps.wait_for_lookups(LOOKUP_TIMEOUT_S)
     finally:
         await timestamps.close()
-    return [None if entry is None else entry.get_timestamp(offset) for entry, offset in lookups]
+    return [get_timestamp() for get_timestamp in lookups]
 
 
 async def _read_members(
     group: AnyGroup, image: MetadataImage, is_visible: Callable[[str], bool]
-) -> tuple[tuple[MemberRow, ...], dict[tuple[str, int], str]]:
-    """Return the first members, and the client id of each partition that is assigned to one of them."""
-    rows, owners = [], {}
+) -> tuple[tuple[MemberRow, ...], dict[tuple[str, int], Member]]:
+    """Return the first members, and the owner of each partition that is assigned to one of them."""
+    rows = []
+    owners: dict[tuple[str, int], Member] = {}
     members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
     async for member in sliced(list(islice(members, MAX_SHOWN_MEMBERS))):
         assigned = [(topic, indexes) for topic, indexes in read_assignment(group, member, image) if is_visible(topic)]
-        owners.update({(topic, index): member.client_id for topic, indexes in assigned for index in indexes})
+        owners.update({(topic, index): member for topic, indexes in assigned for index in indexes})
         lines = _format_assignment(assigned)
         if isinstance(member, ClassicGroupMember):
             instance_id = member.group_instance_id

@@ -13,7 +13,7 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.coordinators import Coordinators
 from odradek.broker.monitoring.damage import find_damaged_partitions
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
-from odradek.broker.web.console.diagnosis.disks import BUDGET_EXHAUSTED, explain_disk_usage
+from odradek.broker.web.console.diagnosis.disks import BUDGET_EXHAUSTED, describe_disk_usage
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, get_visibility
 from odradek.broker.web.console.formatting import format_partitions, format_time_until, pluralize
 from odradek.broker.web.console.model import (
@@ -141,7 +141,7 @@ def _explain_low_space(components: MonitoredComponents, path: str, space: DiskSp
     unsampled_bytes = space.total_bytes - space.usable_bytes - history.latest.get("used_bytes", path)
     if abs(unsampled_bytes) >= 0.01 * space.total_bytes:
         return Explanation()
-    return explain_disk_usage([*history.samples, history.latest], path)
+    return Explanation(evidence=describe_disk_usage([*history.samples, history.latest], path))
 
 
 def _check_certificates(components: MonitoredComponents) -> Iterator[Finding]:

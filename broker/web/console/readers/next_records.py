@@ -38,11 +38,12 @@ TIMEOUT_S = 1.5
 
 
 class Position(NamedTuple):
-    """A committed offset."""
+    """A committed offset. Without a commit, `client_hash` identifies the member that reads the partition."""
 
     topic: str
     partition: int
     offset: int
+    client_hash: int | None = None
 
 
 class _Result(NamedTuple):
@@ -92,7 +93,12 @@ class NextRecords:
 
 
 async def read_next_records(
-    components: MonitoredComponents, user: HttpUser, topics: list[str], indexes: list[int], offsets: list[int]
+    components: MonitoredComponents,
+    user: HttpUser,
+    topics: list[str],
+    indexes: list[int],
+    offsets: list[int],
+    client_hashes: list[int | None],
 ) -> list[int | None]:
     """Skip the transaction markers and aborted records at some offsets in the partitions of this broker.
 
@@ -100,15 +106,24 @@ async def read_next_records(
         user: Needs no ACL. Only brokers call this reader, and they apply the ACLs to the resulting findings.
         topics: The topic of each offset.
         indexes: The partition of each offset.
+        client_hashes: Also skips the records before the first fetch of these clients.
 
     Returns:
         The resulting offsets, or None where the local log does not show them. The list ends early after SCAN_TIME_S.
     """
     found: list[int | None] = []
     deadline_s = loop_time_s() + SCAN_TIME_S
-    for topic, index, offset in islice(zip(topics, indexes, offsets, strict=False), MAX_LOOKUPS):
+    for topic, index, offset, client_hash in islice(
+        zip(topics, indexes, offsets, client_hashes, strict=False), MAX_LOOKUPS
+    ):
         partition, next_offset = components.partitions.find((topic, index)), None
-        if partition is not None and offset < (log := partition.log).log_end_offset:
+        if partition is not None and client_hash is not None:
+            offset = max(offset, components.partitions.fetch_positions.find_lowest(partition, (client_hash,)) or 0)
+        offset = max(offset, 0 if partition is None else partition.log.log_start_offset)
+        if partition is not None and offset >= partition.log.log_end_offset:
+            next_offset = offset
+        elif partition is not None:
+            log = partition.log
             with suppress(LogClosed, StorageFailure, CorruptRecord):  # fetches report these faults
                 start_offset = max(offset, log.local_log_start_offset)
                 lookup = log.plan_next_record_lookup(start_offset)

@@ -76,7 +76,7 @@ def _explain_state(group: StreamsGroup, *, may_name_topics: bool) -> str:
     cause, next_step = explain_not_ready(status)
     if status is not None and may_name_topics:
         cause = status.status_detail.removesuffix(".") + "."
-    return f"{cause} {next_step}"
+    return f"{cause} {next_step}".lstrip()
 
 
 def _build_member_row(member: ConsumerGroupMember, visible_ids: Container[str]) -> StreamsMemberRow:

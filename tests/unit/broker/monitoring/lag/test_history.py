@@ -43,23 +43,16 @@ async def test_stall_lasts_until_the_offset_moves_or_the_lag_ends(harness: Statu
     for offset in (2, 2, 3, 10):
         await commit_and_sample(harness, t=offset)
         stalls.append(harness.context.lag_history.topics("g")["t"].stalled.get(0))
-    assert stalls == [Stall(2, NOW_MS, 8), Stall(2, NOW_MS, 8), Stall(3, NOW_MS + 2_000, 7), None]
+    assert [each and (each.offset, each.since_ms - NOW_MS) for each in stalls] == [(2, 0), (2, 0), (3, 2_000), None]
 
 
-@pytest.mark.parametrize("event", [None, "gap", "member", "outage", "unknown lag"])
-async def test_observation_restarts_after_an_interruption(harness: StatusHarness, event: str | None) -> None:
-    await commit_and_sample(harness, t=2)
-    group = harness.groups.get_group("g")
-    if event == "gap":
-        harness.host.timers.advance_ms(60_000)
-    elif event == "member":
-        group.members["new"] = ConsumerGroupMember("new")
-    elif event == "outage":
-        harness.context.describe_unavailability = lambda: "writes are failing"
-    elif event == "unknown lag":
-        harness.groups.add(group, {"t": {0: -1}})
-    await harness.observe(1_000)
-    assert (harness.context.lag_history.topics("g")["t"].observed_since_ms == NOW_MS) == (event is None)
+def test_waiting_time_of_a_record_is_never_overstated_and_reaches_seven_minutes() -> None:
+    stall = Stall(0)
+    for offset in range(200):
+        stall.add_sample(offset + 1, offset * 10_000)
+    for offset in range(200):
+        waited_ms = (199 - offset) * 10_000
+        assert min(waited_ms - 60_000, 420_000) <= stall.measure_wait_ms(offset, 1_990_000) <= waited_ms
 
 
 async def test_history_is_bounded_and_prefers_active_groups(

@@ -84,10 +84,10 @@ async def test_failure_is_reported_immediately_and_other_problems_if_they_last(h
 @pytest.mark.parametrize(
     ("is_mirrored", "has_member", "is_copy", "expected"),
     [
-        (False, False, True, {"hanging_transaction", "group_abandoned"}),
-        (True, False, False, {"group_abandoned"}),
+        (False, False, True, {"hanging_transaction", "group_stalled"}),
+        (True, False, False, {"group_stalled"}),
         (True, False, True, set()),
-        (True, True, True, {"group_stuck"}),
+        (True, True, True, {"group_stalled"}),
     ],
 )
 async def test_clients_of_the_source_are_not_diagnosed(

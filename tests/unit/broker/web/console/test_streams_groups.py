@@ -11,7 +11,7 @@ from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.group.streams.tasks import TaskRole, task_key
 from odradek.broker.coordinator.group.streams.topology import StreamsTopology, configure_topology
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
-from odradek.broker.web.console.diagnosis.groups import FIRST_COMMIT_WAIT_MS, NOT_READY_MS, STUCK_MS
+from odradek.broker.web.console.diagnosis.groups import NOT_READY_MS, STALLED_MS
 from odradek.broker.web.console.model import HealthIssue
 from odradek.broker.web.console.peer_calls import decode_reply, encode_call
 from odradek.broker.web.console.peers import serve_read
@@ -68,16 +68,8 @@ async def test_partition_belongs_to_the_member_with_the_active_task(harness: Sta
     assert [member.assignment for member in detail.members] == [(), ("t: 0, 1",), ()]
     assert [(row.lag, row.client_id) for row in detail.offsets] == [(6, "b"), (0, "b")]
     await diagnose_after(harness, 0)
-    [issue] = await diagnose_after(harness, FIRST_COMMIT_WAIT_MS)
-    assert issue.kind == "group_stuck" and "member b" in issue.evidence
-
-
-async def test_partition_with_only_a_standby_task_is_unassigned(harness: StatusHarness) -> None:
-    group = add_group(harness, Subtopology("0", source_topics=["t"]), a={task_key(STANDBY, "0"): {0: 0}})
-    group.epoch = group.assignment_epoch = group.members["a"].epoch
-    await diagnose_after(harness, 0)
-    [issue] = await diagnose_after(harness, FIRST_COMMIT_WAIT_MS)
-    assert issue.kind == "group_stuck" and "not assigned" in issue.cause
+    [issue] = await diagnose_after(harness, STALLED_MS)
+    assert issue.kind == "group_stalled"
 
 
 @pytest.mark.parametrize("offsets", [{"t": {0: 4}}, {}])
@@ -87,7 +79,7 @@ async def test_not_ready_replaces_the_other_findings(
     group = add_group(harness, Subtopology("0", source_topics=["t", "secret"]), a={})
     harness.groups.add(group, offsets)
     assert await diagnose_after(harness, NOT_READY_MS // 2) == []
-    [issue] = await diagnose_after(harness, STUCK_MS)
+    [issue] = await diagnose_after(harness, STALLED_MS)
     assert issue.kind == "group_not_ready" and "secret" in issue.message
     [issue] = await diagnose_after(harness, 0, create_restricted_user(harness))
     assert "source topic" in issue.cause and "secret" not in repr(issue)

@@ -41,8 +41,8 @@ def test_every_problem_is_reported_by_a_check() -> None:
 
 def test_default_texts_state_no_guess_as_a_cause_and_discard_no_data() -> None:
     for problem in Problem:
-        _, _, cause, next_step = problem.value
-        assert cause.startswith("Not known") or not re.search(r"\b(may|usually|probably)\b|, or ", cause), problem
+        _, _, next_step, cause = problem.value
+        assert not re.search(r"\b(may|usually|probably)\b|, or ", cause), problem
         is_destructive = re.search(r"(^|[.,] |or )(delete|skip|reset|force|abort|lower.*retention)", next_step.lower())
         assert not is_destructive or "only if" in next_step, problem
 
@@ -67,7 +67,7 @@ def test_restricted_user_sees_only_describable_problems(
     fields: dict, is_shown: bool, is_shown_with_cluster: bool
 ) -> None:
     finding = Finding(
-        Problem.GROUP_STUCK, "text", detail="secret", transactional_id="secret", command="secret", **fields
+        Problem.GROUP_STALLED, "text", detail="secret", transactional_id="secret", command="secret", **fields
     )
     cluster = create_acl(CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME)
     for acls, expected in ((OWN, is_shown), ((*OWN, cluster), is_shown_with_cluster)):

@@ -27,6 +27,7 @@ from tests.support.harnesses.console import StatusHarness
 @pytest.mark.parametrize(
     ("steps", "offset", "expected"),
     [
+        ("send:1 commit:1 wait", 1, None),
         ("send:1 send:2 commit:1 commit:2 wait", 2, None),
         ("send:1 commit:1 send:1 send:2 abort:1 abort:2 wait", 1, None),
         ("send:1 commit:1 wait send:1 commit:1", 1, None),
@@ -39,7 +40,7 @@ from tests.support.harnesses.console import StatusHarness
         ("send:1 abort:1 send:1 wait", 0, "transaction"),
     ],
 )
-async def test_only_a_waiting_record_makes_a_group_stuck(
+async def test_only_a_waiting_record_stalls_a_group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: str, offset: int, expected: str | None
 ) -> None:
     monkeypatch.setattr(next_records, "TIMEOUT_S", 120)
@@ -51,7 +52,7 @@ async def test_only_a_waiting_record_makes_a_group_stuck(
     for action, _, producer in (step.partition(":") for step in steps.split()):
         fields = {"producer_id": int(producer or 0), "producer_epoch": 0, "timestamp": NOW_MS}
         if action == "wait":
-            await harness.observe(400_000)
+            await harness.observe(1_000_000)
         elif producer == "-1":
             partition.append(build_batch([(None, b"x")], timestamp=NOW_MS))
         elif action == "send":
@@ -62,8 +63,8 @@ async def test_only_a_waiting_record_makes_a_group_stuck(
         else:
             marker = build_marker(is_abort=action == "abort", coordinator_epoch=0, **fields)
             partition.append(marker, origin=AppendOrigin.COORDINATOR)
-    causes = [issue.cause for issue in await diagnose(harness.context, HttpUser()) if issue.group_id]
-    assert ["transaction" if "open transaction" in each else "consumer" for each in causes] == [expected] * bool(
+    evidence = [issue.evidence for issue in await diagnose(harness.context, HttpUser()) if issue.group_id]
+    assert ["transaction" if "open transaction" in each else "consumer" for each in evidence] == [expected] * bool(
         expected
     )
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 
 import pytest
 
 from odradek.broker.monitoring import health_sampling
 from odradek.broker.monitoring.health_history import MAX_SAMPLES, HealthHistory, HealthSample
+from odradek.broker.web.console.diagnosis.disks import describe_disk_usage
 from odradek.broker.web.console.diagnosis.trends import MINUTE_MS, RULES, Rule, check_trends
 from odradek.storage.types import TopicPartition
 
@@ -50,19 +52,7 @@ def test_history_is_bounded_and_restarts_if_the_clock_is_set_back() -> None:
     assert (len(history.samples), history.unstable_offsets) == (1, {tp: (7, 5)})
 
 
-@pytest.mark.parametrize(
-    ("own_growth", "sibling_growth", "expected"),
-    [(0, 0, "Files other"), (5, 0, "This broker's logs"), (2.5, 0, "Not known"), (0, 5, "Not known")],
-)
-def test_disk_forecast_attributes_the_growth_and_not_the_used_space(
-    own_growth: float, sibling_growth: float, expected: str
-) -> None:
-    def sample(minute: int) -> HealthSample:
-        free = 400 - 5 * minute
-        disk = {"free_ratio": {"a": free / 1_000}, "free_bytes": {"a": free}, "used_bytes": {"a": 1_000 - free}}
-        logs = {"a": 590 + own_growth * minute, "b": sibling_growth * minute}
-        return HealthSample(minute * MINUTE_MS, {**disk, "log_bytes": logs})
-
-    [finding] = check_trends([sample(minute) for minute in range(20)])
-    assert finding.explanation.cause.startswith(expected)
-    assert ("retention" in finding.explanation.next_step) == (own_growth == 5)
+def test_disk_usage_states_the_share_of_the_logs_in_the_space_and_its_growth() -> None:
+    sizes = [{"used_bytes": {"a": used}, "log_bytes": {"a": logs, "b": 1}} for used, logs in ((600, 590), (700, 592))]
+    samples = [HealthSample(minute * MINUTE_MS, series) for minute, series in enumerate([{}, *sizes])]
+    assert re.findall(r"(\d+)\sB", describe_disk_usage(samples, "a")) == ["592", "700", "100", "2"]

@@ -67,10 +67,10 @@ def test_offline_log_dir_is_listed_before_warnings(harness: StatusHarness) -> No
 
 def test_issue_of_an_unknown_kind_is_listed_last(harness: StatusHarness) -> None:
     user, context = HttpUser(), Context()
-    issues = [HealthIssue(HealthLevel.WARNING, "", kind, node_id=2) for kind in ("unknown", "group_stuck")]
+    issues = [HealthIssue(HealthLevel.WARNING, "", kind, node_id=2) for kind in ("unknown", "group_stalled")]
     context.run(DIAGNOSED_ISSUES.set, (user, issues))
     health = context.run(read_broker_summary, harness.context, user).health
-    assert [issue.kind for issue in health.issues] == ["group_stuck", "unknown"]
+    assert [issue.kind for issue in health.issues] == ["group_stalled", "unknown"]
 
 
 def test_loading_and_failed_coordinator_partitions_are_reported(harness: StatusHarness) -> None:
@@ -171,4 +171,4 @@ async def test_first_page_view_reports_a_stuck_group_that_the_lag_metrics_omit(h
     harness.groups.committed["billing"]["t"][0] = CommittedOffset(1, -1, "", NOW_MS)
     await harness.observe(15 * 60_000)
     [issue] = await diagnose(harness.context, HttpUser())  # the harness has an empty lag snapshot
-    assert (issue.kind, issue.group_id, issue.topic) == ("group_abandoned", "billing", "t")
+    assert (issue.kind, issue.group_id, issue.topic) == ("group_stalled", "billing", "t")

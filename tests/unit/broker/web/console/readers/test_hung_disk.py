@@ -26,7 +26,7 @@ from tests.support.harnesses.console import StatusHarness
 @pytest.mark.parametrize(
     ("name", "args"),
     [
-        ("read_next_records", (["t"], [0], [1])),
+        ("read_next_records", (["t"], [0], [1], [None])),
         ("read_record_timestamps", (["t"], [0], [1])),
         ("read_retention", ("t", 0, None, 1)),
     ],
