@@ -27,6 +27,7 @@ once for each class that runs it. Excluded methods are not run, and count as not
 `make test-kafka` needs a JDK, Maven and PostgreSQL. It fails on any unexpected pass or failure, and retries nothing.
 
 - The test classes are unmodified. Kafka's test harnesses are patched to start Odradek with each test's properties.
+- A test that asks for one broker gets a single node with the [journal](../how-to/durability.md) on, as by default.
 - A test that asks for several brokers gets a cluster on PostgreSQL, with a directory as its object store.
 - No separate controllers are started. The brokers get their properties and listeners, without the quorum settings.
   A test that runs with both separate and combined controllers runs only once.
