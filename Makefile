@@ -113,7 +113,7 @@ More tests (docs/contributing/testing.md)
   test-all              every test, without sampling
   test-kafka            Apache Kafka's own integration tests; ARGS=--help shows how to select some
   test-cluster          the stock-client conformance tests against three brokers
-  test-upgrade          upgrade three brokers of the previous release under load
+  test-upgrade          upgrade a node and a cluster of the previous release under load
   test-first-run        the README's commands in a fresh clone, with the newest Python from conda-forge
   test-lowest           a sample, or T=..., with the lowest allowed dependency versions
   simulate, soak, fuzz  search for faults with new random seeds
@@ -268,7 +268,7 @@ test-kafka: setup dev $(KAFKA_SUITE_CLASSPATH)
 	$(BIN)/python -m tests.kafka_suite $(ARGS)
 
 test-upgrade: dev jvm
-	FULL=1 $(PYTEST) tests/integration/cluster/test_upgrade.py
+	FULL=1 $(PYTEST) tests/integration/test_upgrade.py tests/integration/cluster/test_upgrade.py
 
 test-first-run: newest-python
 	PYTHON=$(CURDIR)/build/newest-python/bin/python3 scripts/check_first_run.sh

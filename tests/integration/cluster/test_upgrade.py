@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -25,27 +24,23 @@ from odradek.broker.cluster.startup import open_cluster
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.tools.cluster.session import read_cluster
 from tests.support.brokers.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.brokers.process import ROOT
+from tests.support.brokers.previous_release import prepare_releases
 from tests.support.checkers.history.nemesis import ReplicatedPostgres
-from tests.support.clients import cli
 from tests.support.clients.client_host import ClientHost
-from tests.support.clients.stock import stock_clients
-from tests.support.clients.upgrade_workload import UpgradeWorkload
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.upgrade_workload import PARTITION_COUNT, TOPICS, UpgradeWorkload
 from tests.support.faults.proxies import TcpProxy
-from tests.support.runner.sweeps import IS_FULL_SIZE
 from tests.support.services.postgres import Postgres
 from tests.support.services.seaweedfs import S3Location
 
-PREVIOUS_RELEASE = "cd47170e"
 PROPERTIES = {
     **PRODUCTION_PROPERTIES,
     "odradek.cluster.wal.inline.bytes.per.second": "0",
     "odradek.cluster.maintenance.interval.ms": "2000",
     "odradek.cluster.object.deletion.delay.ms": "2000",
+    "odradek.cluster.snapshot.interval.ms": "10000",
 }
-"""The WAL objects of the first snapshot soon become garbage."""
-PREVIOUS_VARIABLES = {"KAFKA_ODRADEK_CLUSTER_CHECKPOINT_INTERVAL_MS": PROPERTIES["odradek.cluster.offload.interval.ms"]}
-"""The previous release has another name for this key, which the current release rejects."""
+"""The WAL objects of a snapshot soon become garbage."""
 AddMigration = Callable[[str], None]
 INTERFACE = """
     SELECT format('%s %s', oid::regprocedure, pg_get_function_result(oid))
@@ -195,20 +190,16 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
-@pytest.fixture
-def previous_sources(tmp_path: Path) -> Path:
-    """The import path of the previous release. In a shallow clone the test is skipped, or fails with FULL=1."""
-    archive = subprocess.run(["git", "archive", "--prefix=previous/", PREVIOUS_RELEASE], cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        message = f"the upgrade test needs the Git history (git fetch --unshallow): {archive.stderr.decode().strip()}"
-        (pytest.fail if IS_FULL_SIZE else pytest.skip)(message)
-    subprocess.run(["tar", "-x"], cwd=tmp_path, input=archive.stdout, check=True)
-    return tmp_path / "previous/src"
-
-
 def run_command(cluster: Cluster, name: str, *options: str) -> None:
     command = [sys.executable, "-m", "odradek", "cluster", name, cluster[1].properties_path, *options]
     subprocess.run(command, env={**os.environ, **cluster.s3.environment}, check=True)
+
+
+def wait_for_next_snapshot(cluster: Cluster) -> str:
+    """Return the key of a snapshot that starts after this call."""
+    [[latest]] = cluster.query("SELECT coalesce(max(key), '0') FROM odradek.snapshots")
+    query = f"SELECT key FROM odradek.snapshots WHERE is_complete AND key > '{latest}'"
+    return eventually(lambda: cluster.query(query), timeout_s=TIMEOUT_S, interval_s=0.5)[0][0]
 
 
 def check_consoles(cluster: Cluster, *, is_upgraded: bool) -> None:
@@ -224,26 +215,24 @@ def check_consoles(cluster: Cluster, *, is_upgraded: bool) -> None:
 @pytest.mark.jvm
 @pytest.mark.timeout(900)
 def test_applications_see_no_error_in_a_rolling_upgrade(
-    previous_sources: Path,
+    tmp_path: Path,
     s3_location: S3Location,
     stack: ExitStack,
     cluster_factory: ClusterFactory,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    current = {"PYTHONPATH": os.environ["PYTHONPATH"]}  # the thread ownership check describes only the current code
-    monkeypatch.delenv("PYTHONPATH")
-    previous = {"PYTHONPATH": str(previous_sources), "ODRADEK_PURE": "1", **PREVIOUS_VARIABLES}
+    previous, current = prepare_releases(tmp_path, monkeypatch)
     cluster = cluster_factory(
         PROPERTIES, postgres=ReplicatedPostgres(stack).primary, s3=s3_location, environment=previous
     )
-    client_host = stack.enter_context(closing(ClientHost()))
-    clients = {name: stock_clients(client_host)[name] for name in ("librdkafka", "java")}
+    for topic in TOPICS:
+        cluster.create_topic(topic, PARTITION_COUNT, replication_factor=3)
 
-    with closing(UpgradeWorkload(cluster, clients)) as workload:
+    with closing(ClientHost()) as host, closing(UpgradeWorkload(cluster.bootstrap, host)) as workload:
         workload.wait_for_progress()
         run_command(cluster, "verify")
-        assert cluster.query("SELECT to_regclass('odradek.migrations') IS NULL") == [["t"]]
-        # Broker 2 is rolled back once. Broker 1 collects garbage with the previous release while others take snapshots.
+        snapshot = wait_for_next_snapshot(cluster)
+        # Broker 2 is rolled back once.
         steps = [(3, current), (2, current), (2, previous), (2, current), (1, current)]
         for node_id, release in steps:
             assert cluster[node_id].stop() == 0
@@ -253,16 +242,13 @@ def test_applications_see_no_error_in_a_rolling_upgrade(
             cluster.wait_until_balanced()
             workload.wait_for_progress()
             check_consoles(cluster, is_upgraded=node_id == 1)
-            upgrade = cli.run_unchecked("features", "upgrade", "--release-version=4.4", bootstrap=cluster[3].bootstrap)
-            assert upgrade.code == 0 if node_id == 1 else re.search("Broker [12] ", upgrade.err), upgrade
-        workload.wait_for_progress()
         workload.finish()
 
     run_command(cluster, "verify")
     assert cluster.query("SELECT max(version) FROM odradek.migrations") == [[str(SCHEMA_VERSION)]]
     assert cluster.query("SELECT count(*) FROM odradek.writers") == [[str(3 + len(steps))]], "a broker was fenced"
 
-    [[snapshot]] = cluster.query("SELECT min(key) FROM odradek.snapshots WHERE is_complete")
+    # The current release restores a snapshot of the previous one.
     cluster.close()
     cluster[1].properties["odradek.cluster.postgres.url"] = cluster.postgres.url(cluster.postgres.create_database())
     cluster[1].prepare()

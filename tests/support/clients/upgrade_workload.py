@@ -11,11 +11,13 @@ from itertools import count
 
 import confluent_kafka
 
-from tests.support.brokers.cluster import Cluster
+from tests.support.clients.client_host import ClientHost
 from tests.support.clients.raw_client import eventually
+from tests.support.clients.stock import stock_clients
 from tests.support.clients.stock.base import ProducerRecord, StockClient
 from tests.support.runner.sweeps import sized
 
+TOPICS = ("source", "target")
 PARTITION_COUNT = 6
 TIMEOUT_S = 120
 PAUSE_S = sized(0.2, full=0.02)
@@ -26,12 +28,12 @@ class UpgradeWorkload:
     """Producers write to `source`, a transactional copier copies it to `target`, and groups read that topic.
 
     Each library runs an idempotent producer, a transactional one, and a consumer for each group protocol.
+    The caller creates `TOPICS`, each with `PARTITION_COUNT` partitions.
     """
 
-    def __init__(self, cluster: Cluster, clients: dict[str, StockClient]) -> None:
-        for topic in ("source", "target"):
-            cluster.create_topic(topic, PARTITION_COUNT, replication_factor=3)
-        self._bootstrap = cluster.bootstrap
+    def __init__(self, bootstrap: str, host: ClientHost) -> None:
+        clients = {name: stock_clients(host)[name] for name in ("librdkafka", "java")}
+        self._bootstrap = bootstrap
         self._is_draining, self._is_closed = threading.Event(), threading.Event()
         self._committed: list[bytes] = []
         self._received: dict[str, list[bytes]] = defaultdict(list)
@@ -109,7 +111,6 @@ class UpgradeWorkload:
     def _copy(self, name: str) -> None:
         address = {"bootstrap.servers": self._bootstrap, "log_level": 0}
         # Without these, send_offsets_to_transaction can hang when a broker leaves (librdkafka issue 5511).
-        # The previous release leaves without redirecting its clients first.
         workarounds = {"connections.max.idle.ms": 2_000, "metadata.recovery.strategy": "none"}
         producer = confluent_kafka.Producer({**address, **workarounds, "transactional.id": name})
         producer.init_transactions(TIMEOUT_S)
