@@ -181,11 +181,12 @@ def test_live_migration_and_the_way_back(
     switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
 ) -> None:
     old, new, terminal = switch_broker(KafkaProcess), broker_factory({}), Terminal(tmp_path)
-    delete_topics, describe_groups, _ = guide_code("live-migration", "sh", "Go back", old, new)
+    delete_topics, describe_groups, _, set_timestamp_type = guide_code("live-migration", "sh", "Go back", old, new)
+    [compare] = guide_code("migrate", "sh", "Copy topics", old, new)
     terminal.save("source.properties", f"bootstrap.servers={old.bootstrap}\n")
     with connect(old) as kafka, new.connect() as odradek:
         kafka.create_topic("orders")
-        kafka.create_topic("payments")
+        kafka.create_topic("payments", max_message_bytes="5000000", message_timestamp_type="LogAppendTime")
         kafka.append("orders", batches.from_values("migrated", timestamp=now))
         commit(kafka, "billing", "orders", 1)
         for heading in ("Copy the topics", "Switch the applications"):
@@ -200,10 +201,21 @@ def test_live_migration_and_the_way_back(
         producer.abort_transaction(60)
         last_offset = odradek.append("orders", batches.from_values("new", timestamp=now))
         commit(odradek, "billing", "orders", last_offset + 1)
+        odradek.append("payments", batches.from_values("x" * 2_000_000, timestamp=now))
 
         terminal.run(delete_topics)
         with running_mirror_maker(build_reverse_config(old, new), tmp_path):
             eventually(lambda: fetch_committed(kafka, "billing", "orders")[0] >= 2, timeout_s=180, interval_s=0.2)
+            eventually(lambda: "match" in terminal.run(f"{compare.strip()} || true"), timeout_s=120)
+        assert len(kafka.fetch_all("payments")) > 2_000_000
+
+        # A record that is not copied causes no lag, so only the comparison reveals it.
+        odradek.append("orders", batches.from_values("new", timestamp=now + 1))
         assert "billing orders 0 2 2 0" in " ".join(terminal.run(describe_groups).split())
+        assert "differ" in terminal.run(compare, status=1)
+
+        terminal.run(set_timestamp_type)
+        key = "message.timestamp.type"
+        eventually(lambda: describe_configs(kafka, "payments", key)[key][0] == "LogAppendTime")
     consume = f"odradek consume --bootstrap-server {old.bootstrap} --topic orders --from-beginning --max-messages 2"
     assert terminal.run(consume) == "migrated\nnew\n"

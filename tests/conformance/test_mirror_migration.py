@@ -436,15 +436,15 @@ def return_to_kafka(
     terminal, topics = Terminal(directory), [topic for topic in TOPICS if topic != REPARTITION]
     config = build_reverse_config(kafka[0], odradek[0]).replace("orders,payments", ",".join(topics))
     config = config.replace("replication.factor=1", f"replication.factor={len(kafka)}")
-    deletions, describe, reset = guide_code("live-migration", "sh", "Go back", kafka[0], odradek[0])
+    deletions, describe, reset, _ = guide_code("live-migration", "sh", "Go back", kafka[0], odradek[0])
     delete_offsets, delete_topics = deletions.splitlines()
 
     def has_caught_up() -> bool:
-        output = terminal.run(describe.replace("orders|payments", "|".join(topics)))
+        output = terminal.run(describe)
         rows = re.findall(rf"^(?:{STREAMS}|reader) +(\S+) +(\d+) +\d+ +\d+ +0 ", output, re.MULTILINE)
         consumed = list_partitions(COMPACTED) + (list_partitions(f"{STREAMS}-in") if protocol == "classic" else [])
         assert {(topic, int(index)) for topic, index in rows} == set(consumed), output
-        # A reader watches the end offsets instead, but a loaded machine can pause them for any length of time.
+        # This is stricter than the guide's comparison of the last records.
         return all(read_latest(kafka, topic) == read_latest(odradek, topic) for topic in topics)
 
     with ExitStack() as stack:
