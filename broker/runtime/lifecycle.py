@@ -13,6 +13,7 @@ from typing import NamedTuple
 from odradek import _compiled
 from odradek._version import VERSION
 from odradek.broker.runtime.errors import exc_info_if_unexpected
+from odradek.config.listeners import format_local_address
 from odradek.config.views import BrokerConfig, ListenerConfig
 
 logger = logging.getLogger(__name__)
@@ -57,12 +58,16 @@ def log_ready(
     if config.schema_registry_listener is not None:
         http += f" schema_registry={config.schema_registry_listener[0]}:{registry_port}"
     logger.info(
-        "Kafka Server started version=%s form=%s node.id=%d cluster.id=%s listeners=%s log.dirs=%s http=%s took_s=%.3f",
+        "Kafka Server started version=%s form=%s node.id=%d cluster.id=%s listeners=%s advertised=%s "
+        "log.dirs=%s http=%s took_s=%.3f",
         VERSION,
         _compiled.build_type(),
         config.node_id,
         cluster_id,
         ",".join(f"{listener.name}://{listener.host}:{listener.port}" for listener in listeners),
+        ",".join(
+            f"{each.name}://{format_local_address(each.advertised_host, each.advertised_port)}" for each in listeners
+        ),
         ",".join(config.log_dirs),
         http,
         elapsed_s,

@@ -55,6 +55,20 @@ def run(line: str, stdin: str = "", *, succeeds: bool = True) -> str:
         ("topic create {new}; topic alter {new} -p 2; topics --describe -t {new}", "PartitionCount: 2"),
         ("topic create {new}.a; topic create {new}-a; topic rm {new}.a; topic ls {new}.*", "{new}-a"),
         ("topic create {new}a {new}b; topic rm {new}a {new}b no --if-exists --json", '["{new}a","{new}b"]'),
+        ("topic create {new} -c retention.bytes=2GiB; topic describe {new}", "retention.bytes=2147483648"),
+        ("topic create {new}; topic alter {new} -c retention.ms=7d; configs describe -t {new}", "ms=604800000 "),
+        ("topic create {new}; topic alter {new} -p 2 -c retention.ms=1w; topic describe {new}", "PartitionCount: 2"),
+        (
+            "topic create {new} -c flush.ms=1s; topic alter {new} --delete-config flush.ms;"
+            "configs describe -t {new} --json",
+            '"configs":[]',
+        ),
+        ("configs alter --user {new} --add-config producer_byte_rate=5MB; configs describe --user {new}", "=5000000"),
+        ("config --override log.retention.hours=3d", "log.retention.hours=72"),
+        ("config --override log.retention.ms=1m5ms", "log.retention.ms=60005"),
+        ("config --override broker.rack=1d", "broker.rack=1d"),
+        ("topics list -X request.timeout.ms=30s", "orders"),
+        ("group reset-offsets billing -t orders --by-duration 1h --dry-run", "NEW-OFFSET"),
         ("group list", "billing"),
         ("groups describe billing", "orders"),
         ("group reset-offsets billing -t orders --to-earliest --dry-run", "NEW-OFFSET"),
@@ -85,8 +99,18 @@ def test_short_form_works(broker: EmbeddedBroker, unique: str, lines: str, expec
         ("consume orders other", "one topic"),
         ("groups --delete --group other billing", "unrecognized"),
         ("topic add-partitions orders --num 2", "topics alter"),
-        ("topic alter-config orders --set a=b", "configs alter"),
-        ("group seek billing --to start", "groups reset-offsets"),
+        ("topic alter-config orders --set a=b", "topics alter"),
+        ("group seek billing --to start", "groups reset-offsets GROUP -t TOPIC --to-earliest`"),
+        ("group seek start --to end", "--to-latest`"),
+        ("group seek end --to 1700000000", "TOPIC` with"),
+        ("group commit billing --offset newest", "--to-latest`"),
+        ("group reset-offsets billing --to=end", "`--to-latest`"),
+        ("share-group reset-offsets billing --to-start", "`--to-earliest`"),
+        ("streams-group seek billing --to end", "--input-topic TOPIC --to-latest`"),
+        ("topic alter orders -c retention.ms=1M", "m, h, d"),
+        ("topic alter orders -c retention.bytes=7d", "GiB"),
+        ("config --override log.retention.hours=90m", "whole number of hours"),
+        ("topic purge __consumer_offsets --yes", "internal"),
         ("acl create", "`add`"),
         ("cluster info", "describe"),
         ("nodes", "cluster describe"),
@@ -137,6 +161,28 @@ def test_error_gives_advice(line: str, advice: str):
 )
 def test_consume_selects_records(options: str, values: str):
     assert sorted(run(f"consume -t orders -e {options}").split()) == list(values)
+
+
+@pytest.mark.parametrize(("reply", "is_purged"), [("y", True), ("n", False), ("", False)])
+def test_purge_asks_on_a_terminal(broker: EmbeddedBroker, unique: str, reply: str, is_purged: bool):
+    run(f"topic create {unique} -p 2")
+    broker.produce(unique, Record("a", partition=0), Record("b", partition=1))
+    master, slave = os.openpty()
+    with open(master, "w") as keyboard, open(slave) as terminal, patch.object(sys, "stdin", terminal):
+        print(reply, file=keyboard, flush=True)
+        result = cli.run_unchecked("topic", "purge", unique)
+    assert unique in result.err
+    assert (result.code, len(broker.read(unique))) == ((0, 0) if is_purged else (1, 2))
+
+
+def test_purge_without_a_terminal_needs_yes_and_reports_failures(broker: EmbeddedBroker, unique: str):
+    compacted, plain = f"{unique}-a", f"{unique}-b"
+    run(f"topic create {compacted} -c cleanup.policy=compact")
+    broker.produce(plain, "a")
+    assert "--yes" in run(f"topic purge {plain}", "y\n", succeeds=False)
+    assert broker.read(plain)
+    error = run(f"topic purge {compacted} {plain} --yes", succeeds=False)
+    assert compacted in error and "cleanup.policy" in error and not broker.read(plain)
 
 
 def test_offset_beyond_the_end_does_not_replay_the_partition():

@@ -12,15 +12,17 @@ from __future__ import annotations
 
 import os
 from argparse import Namespace
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 from odradek.broker.client.client import ClusterClient, ControllerClient
+from odradek.broker.client.cluster import BrokerNode, ClusterMetadata
 from odradek.broker.client.config import URL_PROPERTY, ClientConfig, parse_client_config
 from odradek.broker.client.errors import BrokerConnectionError, ClientError
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, parse_key_values
 from odradek.broker.tools.cli.output import print_warning
+from odradek.broker.tools.cli.units import convert_units
 from odradek.config.errors import InvalidConfig
 from odradek.config.providers import resolve_variables
 from odradek.config.sources import SourcedValue, find_jaas_file, read_properties
@@ -39,6 +41,43 @@ CLIENT_SECURITY_KEYS = ("security.protocol", "sasl.mechanism", "sasl.oauthbearer
 """The security properties of Kafka's clients that are not also broker configs."""
 RPK_SECURITY_KEYS = ("user", "pass", "tls.enabled")
 MIN_KEY_SIMILARITY = 0.85
+PROBE_TIMEOUT_S = 2.0
+LOCAL_HOSTS = frozenset({"localhost", "127.0.0.1"})
+
+
+class _AddressCheckingClient(ClusterClient):
+    """Warns once if the advertised address of a single broker is unusable. Only our own client works without it."""
+
+    _is_checked = False
+
+    def fetch_metadata(
+        self, topics: Iterable[str] | None = None, *, allow_auto_create: bool = False
+    ) -> ClusterMetadata:
+        cluster = super().fetch_metadata(topics, allow_auto_create=allow_auto_create)
+        if not self._is_checked and len(cluster.brokers) == 1:
+            self._check_address(next(iter(cluster.brokers.values())), cluster.cluster_id)
+        self._is_checked = True
+        return cluster
+
+    def _check_address(self, broker: BrokerNode, cluster_id: str | None) -> None:
+        used = self.connection()
+        if used.port == broker.port and (used.host == broker.host or {used.host, broker.host} == LOCAL_HOSTS):
+            return
+        config = self.config._replace(connect_timeout_s=PROBE_TIMEOUT_S, request_timeout_s=PROBE_TIMEOUT_S)
+        if problem := probe_advertised_address(broker, cluster_id, config):
+            print_warning(
+                f"the broker at {used.address} advertises {broker} ({problem}). Other Kafka clients on this machine "
+                "or in this container will fail unless they reach the broker there; see advertised.listeners"
+            )
+
+
+def probe_advertised_address(broker: BrokerNode, cluster_id: str | None, config: ClientConfig) -> str | None:
+    """Return why the cluster cannot be reached at a broker's advertised address, or None if it can."""
+    try:
+        with ClusterClient(f"[{broker.host}]:{broker.port}" if ":" in broker.host else str(broker), config) as client:
+            return None if client.fetch_metadata([]).cluster_id == cluster_id else "another cluster responds there"
+    except ClientError as error:
+        return error.message
 
 
 def add_connection_options(
@@ -91,7 +130,11 @@ def add_property_option(parser: CommandParser, *aliases: str) -> None:
 
 @contextmanager
 def open_client(
-    options: Namespace, defaults: ClientConfig | None = None, properties: Mapping[str, str] | None = None
+    options: Namespace,
+    defaults: ClientConfig | None = None,
+    properties: Mapping[str, str] | None = None,
+    *,
+    check_address: bool = True,
 ) -> Iterator[ClusterClient]:
     """Yield a client configured from the options, and close it afterwards.
 
@@ -99,6 +142,7 @@ def open_client(
         options: Parsed options, including those from `add_connection_options`.
         defaults: Values for properties that are not set. None uses the client defaults.
         properties: The result of `load_command_properties`, if the caller already has it.
+        check_address: Whether to warn about an advertised address that other clients cannot use.
 
     Raises:
         CommandError: The client configuration is unreadable or invalid, or the `with` block raised a ClientError.
@@ -110,7 +154,8 @@ def open_client(
         controller = getattr(options, "bootstrap_controller", None)
         if controller and options.bootstrap_server:
             raise CommandError("Use only one of --bootstrap-server and --bootstrap-controller")
-        client_type = ControllerClient if controller else ClusterClient
+        broker_client_type = _AddressCheckingClient if check_address else ClusterClient
+        client_type = ControllerClient if controller else broker_client_type
         with client_type(controller or _resolve_bootstrap_server(options, properties), config) as client:
             if os.environ.get(WAIT_VARIABLE) == "1":
                 _wait_for_broker(client)
@@ -231,7 +276,7 @@ def _collect_overrides(options: Namespace) -> dict[str, str]:
         for name in os.environ
         if name.startswith(PROPERTY_VARIABLE_PREFIX)
     }
-    return from_environment | parse_key_values("--command-property", options.command_property)
+    return from_environment | convert_units(parse_key_values("--command-property", options.command_property))
 
 
 def load_client_properties(path: str | None, overrides: Mapping[str, str] | None = None) -> dict[str, str]:

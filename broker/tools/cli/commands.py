@@ -44,7 +44,7 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
         (
             Command("status", "check that the broker is healthy, durable, secured and backed up"),
             Command("users", "create, list and delete users, with their ACLs and client files"),
-            Command("topics", "list, create, describe, alter and delete topics", "kafka-topics.sh"),
+            Command("topics", "list, create, describe, alter, purge and delete topics", "kafka-topics.sh"),
             Command("configs", "describe and alter configs and quotas", "kafka-configs.sh"),
             Command("acls", "add, remove and list ACLs", "kafka-acls.sh"),
             Command(

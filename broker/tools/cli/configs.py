@@ -35,6 +35,7 @@ from odradek.broker.tools.cli.config_entities import (
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.imports import fast_import
 from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, option_dest, require_one_action
+from odradek.broker.tools.cli.units import convert_units
 
 VALID_ENTITY_TYPES = (TOPICS, CLIENTS, USERS, BROKERS, IPS, CLIENT_METRICS, GROUPS, LOGGERS)
 
@@ -204,7 +205,8 @@ def _parse_changes(options: Namespace, entities: list[ConfigEntity]) -> tuple[di
     keys_to_delete = [key.strip() for keys in options.delete_config for key in keys.split(",") if key.strip()]
     if options.add_config is None and options.add_config_file is None and not keys_to_delete:
         _fail("At least one of --add-config, --add-config-file, or --delete-config must be specified with --alter")
-    return read_property_file(options.add_config_file) | parse_configs(options.add_config or ""), keys_to_delete
+    configs = read_property_file(options.add_config_file) | parse_configs(options.add_config or "")
+    return convert_units(configs), keys_to_delete
 
 
 def parse_configs(text: str) -> dict[str, str]:

@@ -7,7 +7,6 @@ group and commits the offsets of the records it has written. Ctrl-C and SIGTERM 
 from __future__ import annotations
 
 import json
-import re
 import signal
 import struct
 import sys
@@ -46,6 +45,7 @@ from odradek.broker.tools.cli.filter_options import MessageFilter, add_filter_op
 from odradek.broker.tools.cli.options import CommandParser, has_option, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import print_warning, write_stdout_bytes
 from odradek.broker.tools.cli.schema_options import add_registry_option, format_reason, open_codec
+from odradek.broker.tools.cli.units import parse_short_duration_ms
 from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_ms
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
@@ -400,8 +400,8 @@ def _resolve_start_position(parser: CommandParser, options: Namespace, propertie
 
 def _parse_time_ms(parser: CommandParser, text: str) -> int:
     """Convert the value of --since to epoch milliseconds."""
-    iso_duration = re.sub(r"^(?=\d)(\d+d)?", r"P\1T", text).removesuffix("T")  # 1d12h becomes P1dT12h
-    if (age_ms := parse_iso_duration_ms(iso_duration)) is not None:
+    age_ms = parse_short_duration_ms(text.lower()) if text[:1].isdigit() else parse_iso_duration_ms(text)
+    if age_ms is not None:
         return max(0, time.time_ns() // 1_000_000 - abs(age_ms))
     time_ms = parse_non_negative_int(text) if text.isdecimal() else parse_iso_datetime_ms(text)
     if time_ms is None or time_ms > MAX_INT64:

@@ -21,6 +21,7 @@ from odradek.broker.tools.cli.partition_json import read_partition_entries
 from odradek.protocol.messages.delete_records import DeleteRecordsRequest, DeleteRecordsResponse
 
 TIMEOUT_MS = 30_000
+HIGH_WATERMARK = -1
 
 DeletionResults = dict[TopicPartition, tuple[ResponseError | None, int | None]]
 
@@ -41,7 +42,7 @@ def run(arguments: Sequence[str]) -> int:
     with open_client(options) as client:
         if not options.json:
             print("Executing records delete operation")
-        results = _delete(client, offsets)
+        results = delete_records(client, offsets)
     if options.json:
         print_json({"partitions": [_as_json(partition, *result) for partition, result in sorted(results.items())]})
     else:
@@ -51,7 +52,9 @@ def run(arguments: Sequence[str]) -> int:
     return 1 if any(error for error, _ in results.values()) else 0
 
 
-def _delete(client: ClusterClient, offsets: dict[TopicPartition, int]) -> DeletionResults:
+def delete_records(client: ClusterClient, offsets: dict[TopicPartition, int]) -> DeletionResults:
+    """Delete the records before the offsets, and return each partition's error or low watermark."""
+
     def build_request(leader_partitions: list[TopicPartition]) -> DeleteRecordsRequest:
         return build_delete_records({tp: offsets[tp] for tp in leader_partitions}, timeout_ms=TIMEOUT_MS)
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import os
-from argparse import ArgumentTypeError
 from collections.abc import Sequence
 
 from odradek.broker.tools.cli.imports import fast_import
-from odradek.broker.tools.cli.options import EXIT_SERVER_USAGE, CommandParser
+from odradek.broker.tools.cli.options import EXIT_SERVER_USAGE, CommandParser, parse_port
 
 DEFAULT_PORT = 9092
 DEFAULT_CONTROL_PORT = 9405
@@ -28,7 +27,7 @@ def build_parser() -> CommandParser:
         ("--console-port", None, "port of the console (default: 9404, or a free port for a second broker)"),
         ("--registry-port", None, "port of the schema registry (default: 8081, or a free port for a second broker)"),
     ):
-        parser.add_argument(option, type=_parse_port, default=default, metavar="N", help=description)
+        parser.add_argument(option, type=parse_port, default=default, metavar="N", help=description)
     parser.add_argument(
         "--host",
         choices=("127.0.0.1", "0.0.0.0"),
@@ -50,9 +49,3 @@ def run(arguments: Sequence[str]) -> int:
     options = build_parser().parse_args(arguments)
     fast_import("odradek.testing._dev.main").run(options)
     return 0
-
-
-def _parse_port(text: str) -> int:
-    if not text.isdecimal() or int(text) > 65535:
-        raise ArgumentTypeError("expected a port between 0 and 65535")
-    return int(text)

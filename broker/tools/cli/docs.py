@@ -28,9 +28,19 @@ Options and output follow Kafka's scripts. These are the main differences:
 - Errors, including partial failures, cause status 1.
 - An unreachable broker fails a command immediately, unless you set `ODRADEK_WAIT_FOR_BROKER=1`.
 - `consume --group` uses the KIP-848 protocol, and converts a classic group that it joins.
+- `topics --alter` applies `--config` and `--delete-config`.
 - Custom Java classes, Kerberos and delegation tokens are not supported.
 
 For `kafka-transactions.sh`, `kafka-leader-election.sh` and `kafka-cluster.sh unregister`, use a Kafka distribution.
+
+## Durations and sizes
+
+A config that you set on the command line can have a unit, as in `retention.ms=7d` or `retention.bytes=10GiB`.
+
+- Durations use `ms`, `s`, `m` (minutes), `h`, `d` and `w`, and can be combined, as in `1h30m`.
+- Sizes use `KB`, `MB`, `GB` and `TB` for powers of 1000, or `KiB`, `MiB`, `GiB` and `TiB` for powers of 1024.
+
+Broker and client properties files and environment variables need plain numbers, as in Kafka.
 
 ## Copy records as JSON
 

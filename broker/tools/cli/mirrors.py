@@ -31,6 +31,7 @@ from odradek.broker.tools.cli.options import (
 )
 from odradek.broker.tools.cli.output import print_json, print_lines, print_warning, to_printable
 from odradek.broker.tools.cli.reset_offsets import parse_datetime_ms
+from odradek.broker.tools.cli.units import convert_units
 from odradek.config.mirror import split_truststore
 from odradek.config.validation import VALUE_MAX_BYTES
 from odradek.protocol.messages.alter_mirror import AlterMirrorResponse, MirrorOperation
@@ -184,7 +185,7 @@ def _send_change(client: ClusterClient, action: str, options: Namespace) -> Alte
 
 def _build_configs(options: Namespace) -> dict[str, str | None]:
     configs: dict[str, str | None] = dict.fromkeys(options.delete_config)
-    configs.update(parse_key_values("--config", options.config))
+    configs.update(convert_units(parse_key_values("--config", options.config)))
     if not all(key.startswith("mirror.") for key in configs):  # one client property would replace all the others
         raise CommandError("--config and --delete-config take mirror.* settings; use --source-config for the others")
     settings = {

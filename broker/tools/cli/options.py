@@ -86,7 +86,7 @@ class CommandParser(argparse.ArgumentParser):
         if unknown := [
             word.partition("=")[0] if word[:2] == "--" else word[:2] for word in words if word.startswith("-")
         ]:
-            self._reject(f"unrecognized arguments: {' '.join(unknown)}", unknown, self._option_string_actions)
+            self._reject(f"unrecognized arguments: {' '.join(unknown)}", unknown, self._option_string_actions, words)
         if words and self._name_option and not has_option(options, self._name_option):
             if len(words) > 1 and not self._accepts_many and not isinstance(getattr(options, self._name_option), list):
                 self.error(f"expected one {self._name_option}, but got {len(words)}: {' '.join(words)}")
@@ -103,14 +103,14 @@ class CommandParser(argparse.ArgumentParser):
             return []
         word = words.pop(0)
         if (verb := VERB_ALIASES.get(word, word)) not in self._verbs:
-            self._reject(f"unknown action {word[:40]!r}: expected {', '.join(self._verbs)}", [verb], self._verbs)
+            self._reject(f"unknown action {word[:40]!r}: expected {', '.join(self._verbs)}", [verb], self._verbs, words)
         has_value = words and self._option_string_actions[f"--{verb}"].nargs is None
         return [f"--{verb}", words.pop(0)] if has_value else [f"--{verb}"]
 
-    def _reject(self, message: str, words: Sequence[str], choices: Iterable[str]) -> NoReturn:
+    def _reject(self, message: str, words: Sequence[str], choices: Iterable[str], unparsed: Sequence[str]) -> NoReturn:
         from odradek.broker.tools.cli.suggestions import suggest
 
-        self.error(message + suggest(self.prog, words, choices))
+        self.error(message + suggest(self.prog, words, choices, unparsed))
 
     def error(self, message: str) -> NoReturn:
         """Raise CommandError instead of printing the usage and exiting."""
@@ -189,6 +189,13 @@ def check_mutually_exclusive(parser: CommandParser, options: argparse.Namespace,
 def parse_non_negative_int(text: str) -> int | None:
     """Parse a string of decimal digits, keeping MAX_DIGITS significant digits. Return None for any other input."""
     return int(text.lstrip("0")[:MAX_DIGITS] or "0") if text.isdecimal() else None
+
+
+def parse_port(text: str) -> int:
+    """Parse a port number, as the `type` of an option."""
+    if not text.isdecimal() or int(text) > 65535:
+        raise argparse.ArgumentTypeError("expected a port between 0 and 65535")
+    return int(text)
 
 
 def option_name(name: str) -> str:

@@ -19,6 +19,7 @@ from odradek.broker.client.offsets import list_offsets, require_offsets
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, has_option, option_name
 from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines
+from odradek.broker.tools.cli.units import parse_short_duration_ms
 from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_ms
 from odradek.protocol.errors import ErrorCode
 
@@ -47,7 +48,7 @@ def add_relative_reset_options(parser: CommandParser) -> None:
     """Add the scenarios that only groups with committed offsets have."""
     add = parser.add_argument
     add("--shift-by", type=int, metavar="N", help="shift the committed offsets by N, which may be negative")
-    add("--by-duration", metavar="DURATION", help="reset to the offset at now minus DURATION (ISO 8601, e.g. PT1H)")
+    add("--by-duration", metavar="DURATION", help="reset to the offset at now minus DURATION (e.g. 1h or PT1H)")
 
 
 def select_reset_scenario(parser: CommandParser, options: Namespace, supported: Sequence[str]) -> None:
@@ -164,10 +165,10 @@ def parse_datetime_ms(text: str) -> int:
 
 
 def parse_duration_ms(text: str) -> int:
-    """Parse an ISO 8601 duration (PnDTnHnMnS) to milliseconds, or raise CommandError."""
-    duration_ms = parse_iso_duration_ms(text)
+    """Parse a duration such as `7d` or ISO 8601's `P7D` to milliseconds, or raise CommandError."""
+    duration_ms = parse_short_duration_ms(text) if text[:1].isdigit() else parse_iso_duration_ms(text)
     if duration_ms is None:
-        raise CommandError(f"Invalid duration {text[:80]!r}: expected PnDTnHnMnS, such as P7D or PT1H30M")
+        raise CommandError(f"Invalid duration {text[:80]!r}: expected PnDTnHnMnS, such as P7D or PT1H30M, or 7d")
     return duration_ms
 
 

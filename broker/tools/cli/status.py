@@ -21,6 +21,7 @@ from odradek.broker.tools.cli.client_options import (
     add_url_option,
     load_command_properties,
     open_client,
+    probe_advertised_address,
     resolve_url,
 )
 from odradek.broker.tools.cli.errors import CommandError
@@ -80,7 +81,7 @@ def run(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     try:
         properties = load_command_properties(options)
-        with open_client(options, properties=properties) as client:
+        with open_client(options, properties=properties, check_address=False) as client:
             checks = _Report(client).run_checks(options, properties)
     except CommandError as error:
         checks = [Check("connection", Level.ERROR, error.message)]
@@ -214,12 +215,8 @@ class _Report:
         addresses = []
         for broker in sorted(self._metadata.brokers.values()):
             address = format_local_address(broker.host, broker.port)
-            try:
-                with ClusterClient(address, self._client.config) as client:
-                    if client.fetch_metadata([]).cluster_id != self._metadata.cluster_id:
-                        raise ClientError("another cluster responds there")
-            except ClientError as error:
-                return Level.ERROR, f"Clients here cannot use the advertised address {address}: {error.message}"
+            if problem := probe_advertised_address(broker, self._metadata.cluster_id, self._client.config):
+                return Level.ERROR, f"Clients here cannot use the advertised address {address}: {problem}"
             addresses.append(address + (" (loopback only)" if is_loopback(broker.host) else ""))
         listed = format_names(addresses, MAX_LISTED_NAMES)
         return Level.OK, f"The advertised address works from this machine: {listed}."

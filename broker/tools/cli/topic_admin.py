@@ -1,10 +1,11 @@
-"""The create, alter, delete and describe actions of `odradek topics`.
+"""The create, alter, purge, delete and describe actions of `odradek topics`.
 
 Imported on demand so that `--list` does not load their protocol messages.
 """
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -14,11 +15,19 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import ResponseError, UnsupportedApiError, raise_for_error
 from odradek.broker.client.reassignments import OngoingReassignments, list_partition_reassignments
-from odradek.broker.client.requests import BROKER_DEFAULT, TOPIC_RESOURCE, build_create_topic, build_describe_configs
+from odradek.broker.client.requests import (
+    BROKER_DEFAULT,
+    TOPIC_RESOURCE,
+    build_alter_configs,
+    build_create_topic,
+    build_describe_configs,
+)
+from odradek.broker.tools.cli.delete_records import HIGH_WATERMARK, delete_records
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.topic_filter import resolve_topics
+from odradek.broker.tools.cli.units import convert_unit
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.create_partitions import (
     CreatePartitionsAssignment,
@@ -72,10 +81,17 @@ def _create_topic(client: ClusterClient, name: str, options: Namespace) -> None:
 
 
 def alter(client: ClusterClient, options: Namespace) -> None:
-    """Increase the partition count of the matching topics."""
+    """Change the configs of the matching topics, and then increase their partition count, which is irreversible."""
     names = resolve_topics(client, options)
     assignment = _parse_replica_assignment(options.replica_assignment)
-    if names:
+    changes = [*map(_parse_config, options.config), *((key, None) for key in options.delete_config)]
+    for name in names if changes else ():
+        update = build_alter_configs(TOPIC_RESOURCE, name, changes)
+        for result in client.request_results(update, "responses", broker=client.find_controller()):
+            raise_for_error(result.error_code, result.error_message)
+        if not options.json:
+            print(f"Completed updating config for topic {name}.")
+    if names and options.partitions is not None:
         cluster = client.fetch_metadata(names)
         topics = [
             CreatePartitionsTopic(
@@ -96,6 +112,38 @@ def alter(client: ClusterClient, options: Namespace) -> None:
             raise_for_error(result.error_code, result.error_message)
     if options.json:
         print_json({"topics": names, "partitions": options.partitions})
+
+
+def purge(client: ClusterClient, options: Namespace) -> None:
+    """Delete all records of the topics, if the user confirms."""
+    names = resolve_topics(client, options)
+    cluster = client.fetch_metadata(names)
+    if internal := [name for name in names if cluster.topics[name].is_internal]:
+        raise CommandError(f"Topic '{internal[0]}' is internal and cannot be purged")
+    if names and not options.yes:
+        _confirm_purge(names, client.connection().address)
+    failures: dict[str, str] = {}
+    for name in names:
+        results = delete_records(client, dict.fromkeys(cluster.partitions_for_topic(name), HIGH_WATERMARK))
+        for partition, (error, _) in sorted(results.items()):
+            if error is not None:
+                hint = " (cleanup.policy must include delete)" if error.code == ErrorCode.POLICY_VIOLATION else ""
+                failures.setdefault(name, f"{partition}: {error.message}{hint}")
+        if name not in failures and not options.json:
+            print(f"Purged topic {name}.")
+    if options.json:
+        print_json({"purged": [name for name in names if name not in failures]})
+    if failures:
+        raise CommandError(f"Cannot purge {'; '.join(failures.values())}")
+
+
+def _confirm_purge(names: list[str], address: str) -> None:
+    if not sys.stdin.isatty():
+        raise CommandError("A purge needs confirmation, but standard input is not a terminal; use --yes")
+    question = f"Permanently delete all records of {', '.join(names)} on {address}? [y/N] "
+    print(question, end="", file=sys.stderr, flush=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise CommandError("Nothing was purged")
 
 
 def delete(client: ClusterClient, options: Namespace) -> None:
@@ -119,7 +167,7 @@ def _parse_config(text: str) -> tuple[str, str]:
     name, equals, value = (part.strip() for part in text.partition("="))
     if not equals or not name or not value:
         raise CommandError('Invalid topic config: all configs to be added must be in the format "key=val".')
-    return name, value
+    return name, convert_unit(name, value)
 
 
 def _parse_replica_assignment(text: str | None) -> list[list[int]]:

@@ -1,4 +1,4 @@
-"""`odradek topics`: list, create, describe, alter and delete topics, like kafka-topics.sh.
+"""`odradek topics`: list, create, describe, alter, purge and delete topics, like kafka-topics.sh.
 
 Intentional differences from Kafka: errors are a single line on standard error, topics are sorted by name and configs by
 key, and there is no warning about periods and underscores because the broker rejects colliding names.
@@ -21,7 +21,7 @@ from odradek.broker.tools.cli.options import (
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.topic_filter import filter_topics
 
-ACTIONS = ("list", "describe", "create", "alter", "delete")
+ACTIONS = ("list", "describe", "create", "alter", "purge", "delete")
 PARTITION_FILTERS = {
     "under-replicated-partitions": "under-replicated partitions",
     "unavailable-partitions": "partitions whose leader is unavailable",
@@ -32,7 +32,9 @@ ALLOWED_ACTIONS_BY_OPTION = {
     "partitions": ("create", "alter"),
     "replication-factor": ("create",),
     "replica-assignment": ("create", "alter"),
-    "if-exists": ("alter", "delete", "describe"),
+    "config": ("create", "alter"),
+    "yes": ("purge",),
+    "if-exists": ("alter", "purge", "delete", "describe"),
     "if-not-exists": ("create",),
     "exclude-internal": ("list", "describe"),
     "topic-id": ("describe",),
@@ -48,9 +50,7 @@ def run(arguments: Sequence[str]) -> int:
     action = require_one_action(parser, options, *ACTIONS)
     if action not in ("list", "describe"):
         check_required(parser, options, "topic")
-    if options.config and action != "create":
-        parser.error(f'Option "[config]" can\'t be used with option "[{action}]"; use `odradek configs` instead')
-    if action == "alter":
+    if action == "alter" and (options.replica_assignment or not (options.config or options.delete_config)):
         check_required(parser, options, "partitions")
     check_allowed_options(parser, options, action, ALLOWED_ACTIONS_BY_OPTION)
     if action == "create":
@@ -69,13 +69,14 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _build_parser() -> CommandParser:
-    parser = CommandParser("topics", "List, create, describe, alter and delete topics.")
+    parser = CommandParser("topics", "List, create, describe, alter, purge and delete topics.")
     add_connection_options(parser)
     add = parser.add_argument
     add("--list", action="store_true", help="list topics")
     add("--describe", action="store_true", help="describe topics, including their partitions and configs")
     add("--create", action="store_true", help="create a topic")
-    add("--alter", action="store_true", help="increase the number of partitions")
+    add("--alter", action="store_true", help="change configs, or increase the number of partitions")
+    add("--purge", action="store_true", help="delete all records of topics, after asking for confirmation")
     add("--delete", action="store_true", help="delete topics")
     add("--topic", metavar="TOPIC", help="regular expression, unlike a positional TOPIC; a name with --create")
     add("--topic-id", metavar="ID", help="ID of the topic to describe")
@@ -99,19 +100,20 @@ def _build_parser() -> CommandParser:
         action="append",
         default=[],
         metavar="KEY=VALUE",
-        help="with --create: topic config override (repeatable)",
+        help="with --create or --alter: topic config, such as retention.ms=7d (repeatable)",
     )
+    add("--delete-config", action="append", default=[], metavar="KEY", help="with --alter: config override to remove")
+    add("--yes", "-y", action="store_true", help="with --purge: do not ask; required without a terminal")
     add("--if-not-exists", action="store_true", help="with --create: do not fail if the topic already exists")
     add(
         "--if-exists",
         action="store_true",
-        help="with --describe, --alter or --delete: do not fail if the topic does not exist",
+        help="with --describe, --alter, --purge or --delete: do not fail if the topic does not exist",
     )
     add("--exclude-internal", action="store_true", help="with --list or --describe: exclude internal topics")
     add("--topics-with-overrides", action="store_true", help="with --describe: show only topics with config overrides")
     for name, text in PARTITION_FILTERS.items():
         add(f"--{name}", action="store_true", help=f"with --describe: show only {text}")
     add("--partition-size-limit-per-response", type=int, default=2000, metavar="number", help=SUPPRESS)
-    add("--delete-config", help=SUPPRESS)  # Kafka's tool ignores it as well
     parser.accept_positionals(ACTIONS, name_option="topic", many=True)
     return parser

@@ -18,6 +18,7 @@ from odradek.broker.tools.cli.dev import DEFAULT_PORT
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.imports import fast_import
 from odradek.broker.tools.cli.options import parse_key_values
+from odradek.broker.tools.cli.units import convert_units
 from odradek.testing._dev.broker import DevBroker, parse_address
 from odradek.testing._messages import BrokerFailed
 from odradek.testing._process import HOST, ReservedPort
@@ -109,7 +110,7 @@ def _create_broker(options: Namespace, resources: ExitStack) -> DevBroker:
 def _parse_overrides(entries: list[str]) -> dict[str, str]:
     if names := sorted(name for name in os.environ if name.startswith("KAFKA_")):
         _warn(f"dev ignores {', '.join(names)}; set broker configs with --override")
-    config = parse_key_values("--override", entries)
+    config = convert_units(parse_key_values("--override", entries))
     for name in config:
         if name in STORAGE_KEYS:
             raise CommandError(f"{name} cannot be set, because dev deletes its data; use `odradek serve` to keep data")
