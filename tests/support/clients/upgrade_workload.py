@@ -102,6 +102,9 @@ class UpgradeWorkload:
 
     def _consume(self, name: str, client: StockClient, protocol: str) -> None:
         config = {"isolation_level": "read_committed", "auto_offset_reset": "earliest", "enable_auto_commit": True}
+        # Java discards its metadata when no broker is reachable (KIP-899), which starts a rebalance of a classic group.
+        # If the automatic commit before that rebalance fails, the consumer reads its latest records again.
+        config["metadata_recovery_strategy"] = "none"
         with client.consumer(self._bootstrap, group_id=name, group_protocol=protocol, **config) as consumer:
             consumer.subscribe("target")
             while not self._is_closed.is_set():
