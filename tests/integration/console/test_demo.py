@@ -61,7 +61,7 @@ def test_stuck_group_is_fixed_in_the_console_and_the_shop_survives_crash_and_res
 
     problems, rows = page.locator('.problem[data-kind^="group"]'), page.locator("#records-table tbody tr")
     page.goto(call(control)["console_url"])
-    expect(problems).to_contain_text("billing")
+    expect(problems).to_contain_text("billing has committed no progress")
 
     follow("Topics", "orders", "Records")
     search("amount>600")
@@ -106,4 +106,4 @@ def test_stuck_group_is_fixed_in_the_console_and_the_shop_survives_crash_and_res
     call(f"{control}/reset", b"")
     assert "order-1042" not in list_shipped(at_least=len(list_shipped()) + 1)
     follow("Overview")
-    expect(problems).to_contain_text("billing")
+    expect(problems).to_contain_text("billing has committed no progress")

@@ -16,7 +16,7 @@ from odradek.testing._messages import HELPER_CLIENT_ID, BrokerFailed, SampleLag
 from odradek.testing.base import REGISTRY_LISTENER_KEY
 
 ORDER_INTERVAL_S = 1
-HISTORY_S = 240
+HISTORY_S = 450
 """The console reports a stalled group only after observing it for minutes, so the broker's clock starts in the past."""
 HISTORY_STEP_S = 10
 
