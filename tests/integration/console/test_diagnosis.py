@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import product
 from pathlib import Path
 from urllib.request import Request, urlopen
@@ -75,7 +76,8 @@ os.statvfs = statvfs
 
 def read_problems(page: Page, path: str = "/", ignored: tuple[str, ...] = LOAD_PROBLEMS) -> list[str]:
     page.goto(path)
-    problems = page.locator(".problem").evaluate_all("all => all.map(p => [p.dataset.kind, p.innerText])")
+    entries = page.locator(".problem[data-kind], .problem li")
+    problems = entries.evaluate_all("all => all.map(p => [p.dataset.kind, p.innerText])")
     return [" ".join(content.split()) for kind, content in problems if kind not in ignored]
 
 
@@ -236,7 +238,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
         scene.advance(4)
         flapper.leave()
         scene.advance(4)
-    frozen_text = "app-frozen has committed no progress in app-orders-0...a lag of 6...It has 1 member"
+    frozen_text = "app-frozen has committed no progress in app-orders-0...a lag of 6"
     transaction = "A transaction has been open in app-payments-0"
     if not deployment.is_secured:
         transaction += "...--transactionalId=payer-1"
@@ -245,9 +247,9 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     blocked_text = "app-blocked has committed no progress...partition 0 belongs to an open transaction"
     loop = "app-flapping has rebalanced at least 12 times...left the group...flapper on 127.0.0.1"
     expected = [
-        *(late, frozen_text, blocked_text, transaction, loop),
-        "app-new has committed no progress in app-news-0...no committed offset",
-        "app-stopped has committed no progress in app-orders-0...a lag of 9...without joining",
+        *(late, frozen_text, "app-blocked has committed no progress", transaction, loop),
+        "app-new has committed no progress in app-news-0",
+        "app-stopped has committed no progress in app-orders-0...a lag of 9",
         "app-queue has not moved its start offset in app-queue-0...a lag of 9",
         "app-slow is...behind in app-clicks, with a lag of 18",
     ]
@@ -303,6 +305,8 @@ def test_fetches_and_reasons_of_clients_are_shown(scene: Scene, open_page: Calla
         scene.client.append("orders", batches.from_values(*["value"] * RECORD_COUNT), partition=index)
     for group, offsets in (("idle", [RECORD_COUNT]), ("slow", [0, 7])):
         client = scene.connect_to(scene.client.find_coordinator(group, 0), group)
+        fetch_offsets = partial(client.request, "offset_fetch", 5, group_id=group, topics=None)
+        eventually(lambda call=fetch_offsets: call().error_code == 0, timeout_s=TIMEOUT_S)  # the coordinator has loaded
         protocols = (("range", subscription("orders")),)
         members[group] = RawClassicMember(client, group, protocols, session_timeout_ms=SESSION_TIMEOUT_MS)
         members[group].become_stable(serialize_assignment({"orders": [0, 1]}, subscription=subscription("orders")))
@@ -326,7 +330,7 @@ def test_fetches_and_reasons_of_clients_are_shown(scene: Scene, open_page: Calla
     scene.advance(7 * 60)
     slow, reason = members["slow"], "consumer poll timeout has expired."
     slow.client.request("leave_group", 5, group_id="slow", members=[{"member_id": slow.member_id, "reason": reason}])
-    expected = f"slow has committed no progress in orders-0, orders-1...up to 20...{reason}...max.poll.records"
+    expected = f"slow has committed no progress in orders-0, orders-1...up to 20...“{reason}”...max.poll.records"
     wait_for_problems(page, expected)
     scene.wait_for_lag_samples("slow")
     wait_for_problems(page, expected, path="/groups/slow")

@@ -105,6 +105,7 @@ class ConsumptionReader:
         if not history.has_lag():
             return
         found = [each async for each in self._read_lags(await self._components.read_lag())]
+        found.sort(key=lambda each: not each[0].member_count)  # the overview shows only the first problems of a kind
         positions = (candidate.position for _, candidates in found for candidate in candidates.values())
         await self._next_records.refresh(self._components, self._coordinators.image, positions)
         async for consumption, candidates in sliced(found, self._time_slice):

@@ -135,7 +135,10 @@ async def test_classic_group_detail(harness: StatusHarness) -> None:
         GroupRow("g", "classic", "Stable", 1, 2, 6),
         "range",
         (MemberRow("app-1", "i-1", "app", "/10.0.0.1", ("t: 0, 1",)),),
-        (OffsetRow("t", 0, 4, 10, 6, None, 0, "app"), OffsetRow("t", 1, 0, 0, 0, 0.0, 0, "app")),
+        (
+            OffsetRow("t", 0, 4, 10, 6, None, 0, "app", "/10.0.0.1"),
+            OffsetRow("t", 1, 0, 0, 0, 0.0, 0, "app", "/10.0.0.1"),
+        ),
     )
     assert detail.lag_history == (LagSample(NOW_MS, 6, 4),)
 
