@@ -320,6 +320,8 @@ def test_fetches_and_reasons_of_clients_are_shown(scene: Scene, open_page: Calla
         return [row["fetched_offset"] for row in response.json()["offsets"]]
 
     eventually(lambda: read_fetched_offsets() == [7, 7], timeout_s=TIMEOUT_S)
+    page.goto("/groups/slow/skip")
+    assert page.get_by_role("cell", name="7", exact=True).count() == 2
     other = scene.connect("slow")
     other.fetch("orders", 3, partition=1)
     eventually(lambda: read_fetched_offsets() == [7, None], timeout_s=TIMEOUT_S)

@@ -36,6 +36,7 @@ from odradek.broker.web.console.connect import read_connect_guide
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.model import OffsetRow
 from odradek.broker.web.console.pagination import KEEP_ORDER, ResultPage, paginate, parse_list_query
+from odradek.broker.web.console.peers import find_fetched_offsets
 from odradek.broker.web.console.readers.groups import STREAMS_GROUP_TYPE
 from odradek.broker.web.console.records.client import TopicClient
 from odradek.broker.web.console.records.pages import RecordBrowser
@@ -56,6 +57,7 @@ class WaitingPartition(NamedTuple):
 
     partition: int
     committed: int | None
+    fetched_offset: int | None
     progress: OffsetRow | None
     record: RecordRow | None
 
@@ -152,10 +154,12 @@ async def _list_waiting(
     readable = {index: ranges[index] for index in shown.rows if index in ranges}
     found = await browser.list_first_records(page._replace(name=topic.name), readable, limit=1, includes_aborted=False)
     progress = {row.partition: row async for row in sliced(group.rows) if row.topic == topic.name}
+    fetched = await find_fetched_offsets(page, (progress[index] for index in shown.rows if index in progress))
     rows = tuple(
         WaitingPartition(
             partition=index,
             committed=group.offsets.get(TopicPartition(topic.name, index)),
+            fetched_offset=fetched.get((topic.name, index)),
             progress=progress.get(index),
             record=RecordRow(index, 0, error=errors[index]) if index in errors else next(iter(found[index]), None),
         )
