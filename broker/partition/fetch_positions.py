@@ -7,7 +7,7 @@ cannot be told apart, and their offsets count only if they agree.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import Final
 
 from odradek.broker.partition.partition import Partition
@@ -23,10 +23,11 @@ def hash_client(client_id: str, host: str) -> int:
 
 
 class _Position:
-    __slots__ = ("client_hash", "latest_offset", "lowest_offset")
+    __slots__ = ("client_hash", "first_fetch_ms", "latest_offset", "lowest_offset")
 
-    def __init__(self, client_hash: int, offset: int) -> None:
+    def __init__(self, client_hash: int, offset: int, now_ms: int) -> None:
         self.client_hash = client_hash
+        self.first_fetch_ms = now_ms
         self.lowest_offset = offset
         self.latest_offset = offset
 
@@ -38,7 +39,8 @@ class FetchPositions:
         max_bytes: The memory limit, beyond which new positions are ignored. Whatever raises it must call `prune`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, now_ms: Callable[[], int]) -> None:
+        self._now_ms = now_ms
         self.max_bytes = 0
         self._used_bytes = 0
         self._by_partition: dict[Partition, dict[int, _Position]] = {}
@@ -53,12 +55,16 @@ class FetchPositions:
         elif self._used_bytes < self.max_bytes:
             positions = self._by_partition.setdefault(partition, {})
             if len(positions) < MAX_CONNECTIONS_PER_PARTITION:
-                positions[connection_id] = _Position(hash_client(client_id, host), offset)
+                positions[connection_id] = _Position(hash_client(client_id, host), offset, self._now_ms())
                 self._used_bytes += POSITION_BYTES
 
-    def find_lowest(self, partition: Partition | None, client_hashes: Container[int]) -> int | None:
-        """Return the offset at which the clients have started, or None if it is unknown or ambiguous."""
-        offsets = {each.lowest_offset for each in self._select(partition, client_hashes)}
+    def find_lowest(self, partition: Partition | None, client_hashes: Container[int], joined_ms: int = 0) -> int | None:
+        """Return the offset at which the clients have started, or None if it is unknown or ambiguous.
+
+        A connection that fetched before the group was joined at `joined_ms` belongs to another consumer.
+        """
+        positions = self._select(partition, client_hashes)
+        offsets = {each.lowest_offset for each in positions if each.first_fetch_ms >= joined_ms}
         return offsets.pop() if len(offsets) == 1 else None
 
     def find_latest(self, partition: Partition | None, client_hashes: Container[int]) -> int | None:

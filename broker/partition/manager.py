@@ -116,7 +116,7 @@ class PartitionManager:
         self._leaderless_epochs: dict[tuple[str, int], int] = {}
         self.failed_dirs: dict[TopicPartition, LogDir] = {}
         self.topic_stats = BrokerTopicStats()
-        self.fetch_positions = FetchPositions()
+        self.fetch_positions = FetchPositions(now_ms)
         self.find = self._hosted.get  # hot-path lookup: (topic, partition) -> Partition or None
         self.on_changed: Callable[[Partition], None] = lambda partition: None
         self.hosting = create_hosting(self)

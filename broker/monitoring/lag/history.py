@@ -313,7 +313,8 @@ class LagHistory:
                     if history.has_gap(now_ms):
                         series.stalled = {}
                     if uncommitted and group.members:
-                        await self._update_initial_offsets(series, topic, uncommitted, client_hashes())
+                        joined_ms = next((event.time_ms for event in rebalance_log.get(group_id)), 0)
+                        await self._update_initial_offsets(series, topic, uncommitted, client_hashes(), joined_ms)
                     positions = shares.get(topic) or end_offsets.compute_lags(topic, commits)
                     expects_commits = topic in subscribed and not group_id.startswith(CONSOLE_CONSUMER_PREFIX)
                     series.add_sample(positions, uncommitted, now_ms, expects_commits=expects_commits)
@@ -331,11 +332,16 @@ class LagHistory:
         rebalance_log.awaited_group_ids = awaited_ids
 
     async def _update_initial_offsets(
-        self, series: TopicLagHistory, topic: str, uncommitted: Sequence[_Position], client_hashes: set[int]
+        self,
+        series: TopicLagHistory,
+        topic: str,
+        uncommitted: Sequence[_Position],
+        client_hashes: set[int],
+        joined_ms: int,
     ) -> None:
         partitions, offsets = self._partitions, series.initial_offsets
         async for index, _, _ in sliced(uncommitted):
-            offset = partitions.fetch_positions.find_lowest(partitions.find((topic, index)), client_hashes)
+            offset = partitions.fetch_positions.find_lowest(partitions.find((topic, index)), client_hashes, joined_ms)
             if offset is not None:
                 offsets[index] = min(offset, offsets.get(index, offset))
 

@@ -56,6 +56,8 @@ class HealthIssue(NamedTuple):
     client_reason: str = ""
     """What the member in `evidence` has reported (KIP-800)."""
     offers_skip: bool = False
+    age_seconds: int = 0
+    """The time since the check. A large broker runs its checks in the background."""
 
 
 class RequestErrorRow(NamedTuple):

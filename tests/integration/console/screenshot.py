@@ -1,56 +1,22 @@
-"""Retakes docs/console.webp: `python -m tests.integration.console.screenshot`.
-
-This takes about three minutes, because a group is reported as stuck only after two.
-"""
+"""Retakes docs/console.webp from the demo: `python -m tests.integration.console.screenshot`."""
 
 from __future__ import annotations
 
 import base64
 import json
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+import subprocess
+import sys
+import time
 from pathlib import Path
-from random import Random
-from tempfile import TemporaryDirectory
-from threading import Event
+from urllib.request import urlopen
 
-from confluent_kafka import Consumer, Producer, TopicPartition
 from playwright.sync_api import sync_playwright
 
-from tests.integration.console.conftest import base_url
-from tests.support.brokers.process import BrokerProcess
-from tests.support.clients.raw_client import eventually
 from tests.support.runner.prerequisites import require_program
 
 TARGET = Path(__file__).parents[3] / "docs" / "console.webp"
-TOPICS_BY_GROUP = {"billing": "orders", "ledger": "payments", "analytics": "clicks"}
-POISON_OFFSET = 117
 WIDTH = 1280
-
-
-def run_clients(bootstrap: str, stopped: Event) -> None:
-    """`billing` never commits past one record, `ledger` waits for an open transaction, and `analytics` is healthy."""
-    config, rng = {"bootstrap.servers": bootstrap, "log_level": 3}, Random(1)
-    producer = Producer(config)
-    checkout = Producer(config | {"transactional.id": "checkout-7", "transaction.timeout.ms": 900_000})
-    checkout.init_transactions()
-    checkout.begin_transaction()
-    config |= {"enable.auto.commit": False, "auto.offset.reset": "earliest"}
-    consumers = {group: Consumer(config | {"group.id": group, "client.id": f"{group}-1"}) for group in TOPICS_BY_GROUP}
-    for group, topic in TOPICS_BY_GROUP.items():
-        consumers[group].subscribe([topic])
-    while not stopped.wait(0.5):
-        for group, topic in TOPICS_BY_GROUP.items():
-            for _ in range(rng.randrange(400 if topic == "clicks" else 40)):
-                producer.produce(topic, rng.randbytes(300))
-            if not (records := consumers[group].consume(10_000, 0)):
-                continue
-            end = records[-1].offset() + 1
-            offset = min(end, POISON_OFFSET) if group == "billing" else end
-            consumers[group].commit(offsets=[TopicPartition(topic, 0, offset)])
-            if group == "ledger":
-                checkout.produce(topic, b"never committed")
-        producer.poll(0)
+TRAFFIC_S = 60
 
 
 def capture(url: str) -> bytes:
@@ -67,24 +33,15 @@ def capture(url: str) -> bytes:
 
 
 def main() -> None:
-    stopped = Event()
-    with TemporaryDirectory() as path, closing(BrokerProcess(Path(path))) as broker, ThreadPoolExecutor() as pool:
-        broker.start()
-        with broker.connect() as client:
-            for topic in TOPICS_BY_GROUP.values():
-                client.create_topic(topic)
-
-        def has_only_stuck_groups() -> bool:
-            issues = json.loads(broker.http_get("/status.json"))["broker"]["health"]["issues"]
-            assert {issue["group_id"] for issue in issues} == {"billing", "ledger"}, issues
-            return True
-
-        pool.submit(run_clients, broker.bootstrap, stopped)
+    command = [sys.executable, "-m", "odradek", "dev", "--demo", "--port=0", "--control-port=0"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
-            eventually(has_only_stuck_groups, timeout_s=280, interval_s=5)
-            TARGET.write_bytes(capture(base_url(broker)))
+            control_url = next(line for line in process.stdout if "Control API" in line).split()[-1]
+            time.sleep(TRAFFIC_S)  # fills the charts
+            with urlopen(control_url) as response:
+                TARGET.write_bytes(capture(json.load(response)["console_url"]))
         finally:
-            stopped.set()
+            process.terminate()
 
 
 if __name__ == "__main__":

@@ -60,6 +60,7 @@ class PartitionLag(NamedTuple):
         partition: The partition index.
         offset: The committed offset, or the start offset of a share group. Without a commit, see `bound_lags`.
         lag: The number of offsets from there to the end. Scheduled records count only once they are due.
+        is_start_known: False if `offset` is only the log start offset.
         stalled_ms: How long a record has waited without the offset moving. 0 if no record waits.
         lag_seconds: The age of the next record if it was over BEHIND_SECONDS old when the offset last moved.
         deleted_count: The number of offsets from `offset` to the log start offset.
@@ -70,6 +71,7 @@ class PartitionLag(NamedTuple):
     offset: int
     lag: int
     has_commit: bool = True
+    is_start_known: bool = True
     stalled_ms: int = 0
     lag_seconds: float = 0
     deleted_count: int = 0
@@ -145,8 +147,13 @@ def _report_stall(
     )
     facts = list(_list_facts(consumption, stalled_ms, now_ms))
     explanation = Explanation()
-    if not consumption.member_count:
+    if not consumption.member_count and not consumption.is_simple:
         explanation = Explanation(next_step="Check whether the application is running, and read its log.")
+    if not all(each.is_start_known for each in stalled):
+        facts.append(
+            "Without a commit, the lag counts from the oldest record, because the coordinator does not know where "
+            "the consumers have started. If they have started at the end, the older records are not waiting."
+        )
     blocked = next((each for each in stalled if each.blocker), None)
     if blocked is not None:
         facts.append(
@@ -189,7 +196,9 @@ def _check_age(consumption: Consumption, now_ms: int) -> Finding | None:
         return None
     age = format_duration(max(each.lag_seconds for each in consumption.partitions))
     predicate = f"is {age} behind in {consumption.topic}, with {_describe_lag(consumption.partitions)}"
-    evidence = f"{_format_ms(now_ms - earlier.time_ms)} ago, the lag was {earlier.lag:,}."
+    change = sum(each.lag for each in consumption.partitions) - earlier.lag
+    trend = f"{'grown' if change > 0 else 'fallen'} by {abs(change):,}" if change else "not changed"
+    evidence = f"The lag has {trend} in the last {_format_ms(now_ms - earlier.time_ms)}."
     return consumption.report(Problem.GROUP_BEHIND, predicate, Explanation(evidence=evidence))
 
 

@@ -154,9 +154,7 @@ class Problem(Enum):
         "Fix the error in the message, and the broker continues.",
         "Writes to the dead-letter topic fail. The share group stops at its lock limit.",
     )
-    GROUP_BEHIND = ProblemType(
-        _WARNING, "GroupLags", "Watch the lag on the group's page, and read the logs of the consumers."
-    )
+    GROUP_BEHIND = ProblemType(_WARNING, "GroupLags", "Unless the lag is falling, read the logs of the consumers.")
     REBALANCE_LOOP = ProblemType(
         _WARNING, "GroupRebalances", "Read the rebalances on the group's page, and the logs of the consumers."
     )

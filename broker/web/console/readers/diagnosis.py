@@ -74,7 +74,8 @@ async def diagnose(components: MonitoredComponents, user: HttpUser) -> list[Heal
         await asyncio.shield(start_diagnosis(components))
     elif age_ns >= BACKGROUND_REFRESH_NS:
         start_diagnosis(components)
-    return await _to_issues(cache.findings, user)
+    age_seconds = int(components.clock.monotonic_ns() - max(cache.refreshed_ns, 0)) // 10**9
+    return [issue._replace(age_seconds=age_seconds) async for issue in sliced(await _to_issues(cache.findings, user))]
 
 
 def start_diagnosis(components: MonitoredComponents) -> asyncio.Task[None]:

@@ -149,11 +149,13 @@ class ConsumptionReader:
                 if not series.stalled:
                     continue
                 commits = dict(shard.offsets.get_group_offsets(group_id).get(topic, {}))
-                partitions = share_lags.get((group_id, topic)) or await self._read_partitions(group, topic, commits)
+                partitions = share_lags.get((group_id, topic)) or await self._read_partitions(
+                    group, topic, series, commits
+                )
                 consumption = self._build_consumption(group, topic, series, commits, partitions)
                 if not partitions or not self._is_expected_to_consume(consumption, commits):
                     continue
-                if owners is None and not all(each.has_commit for each in partitions):
+                if owners is None and not all(each.is_start_known for each in partitions):
                     owners = await self._hash_owners(group)
                 candidates = {}
                 async for each in sliced(() if consumption.is_share else partitions, self._time_slice):
@@ -161,19 +163,23 @@ class ConsumptionReader:
                     stall = series.get_stall(index, each.offset if each.has_commit else NO_OFFSET)
                     age_s = ages.get((group_id, topic, str(index))) or 0
                     if age_s > BEHIND_SECONDS or (stall and self._now_ms - stall.since_ms >= MIN_OBSERVED_MS):
-                        is_start_known = each.has_commit or index in series.initial_offsets
-                        client_hash = None if is_start_known or not owners else owners.get((topic, index))
+                        client_hash = None if each.is_start_known or not owners else owners.get((topic, index))
                         candidates[index] = _Candidate(Position(topic, index, each.offset, client_hash), stall, age_s)
                 yield consumption, candidates
 
     async def _read_partitions(
-        self, group: AnyGroup, topic: str, commits: Mapping[int, CommittedOffset]
+        self, group: AnyGroup, topic: str, series: TopicLagHistory, commits: Mapping[int, CommittedOffset]
     ) -> list[PartitionLag]:
         offsets = self._end_offsets
         positions = offsets.compute_lags(topic, commits) + offsets.bound_lags(group, topic, commits)
         return [
             PartitionLag(
-                index, offset, lag, index in commits, deleted_count=offsets.find_start_offset(topic, index) - offset
+                index,
+                offset,
+                lag,
+                index in commits,
+                is_start_known=index in commits or index in series.initial_offsets,
+                deleted_count=offsets.find_start_offset(topic, index) - offset,
             )
             async for index, offset, lag in sliced(positions, self._time_slice)
             if lag is not None and lag > 0

@@ -299,7 +299,7 @@ async def test_group_end_offset_excludes_pending_records(harness: StatusHarness)
     harness.groups.add(ConsumerGroup("g"), {"later": {0: 1}})
     assert partition.log.high_watermark == 8
     assert (
-        "Fetched offset End offset Last commit Assigned to later 0 3 1 s 1 \u2013 \u2013 4"
+        "Last fetch from End offset Last commit Assigned to later 0 3 1 s 1 \u2013 \u2013 4"
         in (await get_page(harness, "/groups/g")).text
     )
 

@@ -145,6 +145,16 @@ async def test_fetch_at_the_end_does_not_hide_a_blocked_consumer(tmp_path: Path,
     assert [issue.kind for issue in await app.run(370, live=())] == ["group_stalled"]
 
 
+async def test_idle_consumer_is_not_confused_with_an_older_one_that_has_the_same_client_id(tmp_path: Path) -> None:
+    app = Application(tmp_path, ALL)
+    app.fetch(0, connection_id=2)
+    app.harness.host.timers.advance_ms(1)
+    app.log.add("g", app.harness.host.clock.now_ms(), "joined the group")
+    await app.run(live=())
+    app.fetch(1_000)
+    assert await app.run(400, live=()) == []
+
+
 async def test_blocked_consumer_has_no_cause_and_no_record_is_singled_out(tmp_path: Path) -> None:
     app = Application(tmp_path, ALL)
     app.catch_up()
