@@ -105,6 +105,7 @@ nav:
       - reference/schema-formats.md
       - reference/lifecycle.md
       - reference/benchmarks.md
+      - reference/benchmarks-details.md
       - reference/glossary.md
   - Design:
       - design/architecture.md

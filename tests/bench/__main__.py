@@ -44,7 +44,9 @@ SUITES = {
     "scheduled": Suite("scheduled.suite", "scheduled delivery", is_pinned=True),
     "isolation": Suite("isolation.suite", "the effect of hostile loads on another client", is_scalable=False),
     "disks": Suite("disks", "the cost of disk isolation", "loadgen rdkafka-produce", rounds=7),
-    "kafka": Suite("kafka.suite", "against Apache Kafka (1 hour)", "jvm loadgen rdkafka-produce matplotlib", rounds=5),
+    "kafka": Suite(
+        "kafka.suite", "against Apache Kafka (20 minutes)", "jvm loadgen rdkafka-produce matplotlib", rounds=3
+    ),
     "security": Suite("security", "the cost of TLS and ACLs (10 minutes)", "jvm loadgen rdkafka-produce", rounds=11),
     "streams": Suite("streams", "streams group rebalances against Apache Kafka (2 minutes)", "jvm", rounds=7),
     "tiered": Suite("tiered", "tiered storage on SeaweedFS (10 minutes, 12 GiB)", "seaweedfs loadgen", rounds=3),

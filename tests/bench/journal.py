@@ -3,8 +3,6 @@
 The three brokers take turns, and share all cores with the clients. The targets assume a real disk, no added delay, and
 a baseline that has no journal, such as e66d4b18.
 
-With --kafka, the reference is Apache Kafka instead, and both brokers either sync every append or sync none.
-
 The sustained part runs only if --only names it. It writes for a minute with the journal and then with the baseline,
 and restarts each broker after SIGKILL.
 """
@@ -23,9 +21,7 @@ from tests.bench.harness.bench import Bench, take_turns
 from tests.bench.harness.brokers import (
     BASELINE,
     DEFAULT_TASK_DELAY,
-    KAFKA,
     NO_JOURNAL,
-    SINGLE_NODE,
     Broker,
     prepare_checkout,
     time_first_record,
@@ -34,16 +30,9 @@ from tests.bench.harness.generators import LOADGEN, RECORDS, Generator
 from tests.bench.harness.report import log
 from tests.support.clients.raw_client import eventually
 
-JOURNAL_ON, JOURNAL_OFF, FLUSHING, FLUSHING_KAFKA = "journal", "no journal", "flush.on.append", "kafka flushing"
-PROPERTIES = {
-    JOURNAL_OFF: NO_JOURNAL,
-    FLUSHING: {"odradek.log.flush.on.append": "true"},
-    KAFKA: SINGLE_NODE,
-    FLUSHING_KAFKA: SINGLE_NODE | {"log.flush.interval.messages": "1"},
-}
-KAFKA_COMPARISONS = {"synced": (FLUSHING, FLUSHING_KAFKA), "unsynced": (JOURNAL_OFF, KAFKA)}
+JOURNAL_ON, JOURNAL_OFF = "journal", "no journal"
 TOPIC = "load"
-WARM_UP_S, JVM_WARM_UP_S, TURN_S = 0.5, 20.0, 2.0
+WARM_UP_S, TURN_S = 0.5, 2.0
 SUSTAINED_TURNS = 30
 
 _SLOW_SYNC_SHIM = """import os
@@ -124,11 +113,10 @@ class Side:
 @contextlib.contextmanager
 def start_side(bench: Bench, name: str, load: Load) -> Iterator[Side]:
     """Start a broker and its clients, and warm them up."""
-    properties = DEFAULT_TASK_DELAY | PROPERTIES.get(name, {})
+    properties = DEFAULT_TASK_DELAY | (NO_JOURNAL if name == JOURNAL_OFF else {})
     options = {"checkout": bench.options.baseline} if name == BASELINE else {}
-    is_kafka = name in (KAFKA, FLUSHING_KAFKA)
     with contextlib.ExitStack() as stack:
-        broker = stack.enter_context(bench.open_broker(properties, KAFKA if is_kafka else name, **options))
+        broker = stack.enter_context(bench.open_broker(properties, name, **options))
         if delay_ms := bench.options.sync_delay_ms:
             (broker.directory / "sitecustomize.py").write_text(_SLOW_SYNC_SHIM.format(delay_s=delay_ms / 1000))
             broker.environment["PYTHONPATH"] = str(broker.directory)
@@ -140,7 +128,7 @@ def start_side(bench: Bench, name: str, load: Load) -> Iterator[Side]:
         consumers = [stack.enter_context(start([LOADGEN, "consume"]))] if load.has_consumer else []
         side = Side(load, broker, generator, consumers)
         side.run_turn(0.01)  # the first writes create files, which could take up the whole warm-up
-        side.run_turn((JVM_WARM_UP_S if is_kafka else WARM_UP_S) * bench.scale)
+        side.run_turn(WARM_UP_S * bench.scale)
         yield side
         side.check_stored()
 
@@ -155,7 +143,7 @@ def add_rows(bench: Bench, name: str, load: Load, samples: Mapping[str, list[Sam
         typical = Sample(*map(median, zip(*samples[side], strict=True)))
         return f"{typical.broker_cores:.2f}+{typical.client_cores:.2f}"
 
-    for side, target in ((JOURNAL_ON, load.target), (JOURNAL_OFF, ">= 1"), (FLUSHING, ">= 2")):
+    for side, target in ((JOURNAL_ON, load.target), (JOURNAL_OFF, ">= 1")):
         if side in samples:
             row = f"{name}, {side} : {reference}"
             cores = f"cores of broker+clients {format_cores(side)} : {format_cores(reference)}"
@@ -169,7 +157,7 @@ def run_load(name: str, bench: Bench) -> None:
         return side.run_turn(TURN_S * bench.scale)
 
     with contextlib.ExitStack() as stack:
-        names = KAFKA_COMPARISONS.get(bench.options.kafka, (JOURNAL_ON, BASELINE, JOURNAL_OFF))
+        names = (JOURNAL_ON, BASELINE, JOURNAL_OFF)
         sides = [stack.enter_context(start_side(bench, side, LOADS[name])) for side in names]
         samples = take_turns(sides, bench.rounds, measure)
     add_rows(bench, name, LOADS[name], dict(zip(names, samples, strict=True)))
@@ -200,9 +188,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--baseline", default="e66d4b18", help="a checkout after `make setup`, or a git revision (default: %(default)s)"
     )
-    modes = parser.add_mutually_exclusive_group()
-    modes.add_argument("--kafka", choices=KAFKA_COMPARISONS, help="compare with Apache Kafka, after `make jvm`")
-    modes.add_argument("--sync-delay-ms", type=float, default=0, help="time added to every sync of every broker")
+    parser.add_argument("--sync-delay-ms", type=float, default=0, help="time added to every sync of every broker")
     parser.add_argument(
         "--sustained-load", choices=LOADS, default="franz-12p", help="for the sustained part (default: %(default)s)"
     )

@@ -7,7 +7,6 @@ ratios within each round, and their quartiles.
 import argparse
 import contextlib
 import re
-import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import mode
@@ -24,10 +23,10 @@ from tests.bench.harness.brokers import (
     SINGLE_NODE,
     Broker,
     KafkaBroker,
+    add_tls_listener,
     prepare_checkout,
 )
 from tests.bench.harness.generators import LOADGEN, RDKAFKA, RECORDS, Generator
-from tests.support.runner.ports import free_port
 
 PARTITIONS = 12
 ROUND_S = 0.3
@@ -79,22 +78,7 @@ def run_broker(
 ) -> Iterator[Endpoint]:
     """Run a broker. With an OpenSSL `key_type` such as "rsa:2048", it gets a TLS listener, which is then under test."""
     with bench.open_broker({**SINGLE_NODE, **IMMEDIATE_DELETION, **properties}, side, **options) as broker:
-        flags = {"broker": broker.bootstrap}
-        if key_type:
-            certificate, key = broker.directory / "certificate.pem", broker.directory / "keystore.pem"
-            command = (
-                f"openssl req -x509 -nodes -newkey {key_type} -subj /CN=broker -addext subjectAltName=IP:127.0.0.1"
-            )
-            subprocess.run([*command.split(), "-keyout", key, "-out", certificate], check=True, capture_output=True)
-            key.write_text(key.read_text() + certificate.read_text())
-            flags = {"broker": f"{broker.host}:{free_port()}", "ca": certificate}
-            for name in broker.properties.keys() & {"listeners", "advertised.listeners"}:
-                broker.properties[name] += f",SSL://{flags['broker']}"
-            broker.properties |= {
-                "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SSL:SSL",
-                "ssl.keystore.type": "PEM",
-                "ssl.keystore.location": str(key),
-            }
+        flags = add_tls_listener(broker, key_type) if key_type else {"broker": broker.bootstrap}
         broker.start()
         yield Endpoint(broker, flags)
 

@@ -24,8 +24,8 @@ def test_benchmark_measures_both_brokers_and_cleans_up(tmp_path: Path) -> None:
         str(scratch),
         "--results",
         str(results_path),
-        "--document",
-        str(tmp_path / "page.md"),
+        "--output",
+        str(tmp_path / "pages"),
     ]
     result = subprocess.run([*command, *path_options], cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
@@ -33,4 +33,4 @@ def test_benchmark_measures_both_brokers_and_cleans_up(tmp_path: Path) -> None:
     assert set(measured) == {"start", "produce-10k", "produce-10k.cpu"}
     assert all(len(measurement.samples[side]) == 1 for measurement in measured.values() for side in SIDES)
     assert not list(scratch.iterdir())
-    assert not (tmp_path / "page.md").exists(), "a partial run must not write the report"
+    assert not (tmp_path / "pages").exists(), "a partial run must not write the report"

@@ -17,6 +17,7 @@ from tests.support.brokers.process import ROOT, BrokerProcess, KafkaProcess
 from tests.support.clients.metrics_scraper import scrape
 from tests.support.clients.raw_client import ConnectionClosed, RawClient
 from tests.support.formats import batches
+from tests.support.runner.ports import free_port
 from tests.support.services import java
 
 ODRADEK = "odradek"
@@ -117,6 +118,23 @@ Broker = OdradekBroker | KafkaBroker
 
 def create_broker(side: str, directory: Path, properties: Mapping[str, str], **options: Any) -> Broker:
     return (KafkaBroker if side == KAFKA else OdradekBroker)(directory, properties, **options)
+
+
+def add_tls_listener(broker: Broker, key_type: str = "rsa:2048") -> dict[str, object]:
+    """Configure a TLS listener before startup, and return the load generator flags that select it."""
+    certificate, key = broker.directory / "certificate.pem", broker.directory / "keystore.pem"
+    command = f"openssl req -x509 -nodes -newkey {key_type} -subj /CN=broker -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run([*command.split(), "-keyout", key, "-out", certificate], check=True, capture_output=True)
+    key.write_text(key.read_text() + certificate.read_text())
+    address = f"{broker.host}:{free_port()}"
+    for name in broker.properties.keys() & {"listeners", "advertised.listeners"}:
+        broker.properties[name] += f",SSL://{address}"
+    broker.properties |= {
+        "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SSL:SSL",
+        "ssl.keystore.type": "PEM",
+        "ssl.keystore.location": str(key),
+    }
+    return {"broker": address, "ca": certificate}
 
 
 def connect(broker: BrokerProcess) -> RawClient:

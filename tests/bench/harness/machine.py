@@ -7,10 +7,13 @@ import os
 import platform
 import re
 import subprocess
+import tempfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from odradek import _compiled
+from tests.bench.harness.report import percentile
 from tests.support.brokers.process import ROOT
 from tests.support.services.java import CLASSPATH_FILE
 
@@ -39,6 +42,7 @@ def describe_environment(directory: Path, checkout: Path | None) -> dict[str, st
         "memory": f"{os.sysconf('SC_PHYS_PAGES') * os.sysconf('SC_PAGE_SIZE') / 1e9:.0f} GB",
         "kernel": kernel(),
         "disk": _file_system(directory),
+        "fsync of a 4 KiB append": _measure_fsync(directory),
         "Python": python(),
         "build": compilation_mode(checkout),
         "Java": _java(),
@@ -114,6 +118,17 @@ def _file_system(directory: Path) -> str:
         if (path == mount_point or path.startswith(mount_point.rstrip("/") + "/")) and len(mount_point) >= len(best[1]):
             best = (device, mount_point, fs_type)
     return f"{best[2]} on {best[0]}"
+
+
+def _measure_fsync(directory: Path) -> str:
+    latencies_ms = []
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+        for _ in range(200):
+            file.write(os.urandom(4096))
+            start = time.perf_counter()
+            os.fsync(file)
+            latencies_ms.append(1000 * (time.perf_counter() - start))
+    return f"median {percentile(latencies_ms, 50):.2f} ms, p99 {percentile(latencies_ms, 99):.2f} ms"
 
 
 def _java() -> str:

@@ -5,7 +5,6 @@ import dataclasses
 from collections.abc import Iterable
 
 from tests.bench.harness import generators, saturation
-from tests.bench.harness.brokers import KAFKA
 from tests.bench.kafka.session import Session
 
 MEASURE_S = 1.5
@@ -48,10 +47,9 @@ WORKLOADS = {
 
 def warm_up(session: Session, names: Iterable[str]) -> None:
     """Run the workloads in turn, so that Kafka's JIT compiler optimizes their shared code for all of them."""
-    is_kafka = session.side == KAFKA
-    for name in list(names) * (WARM_UP_RUNS if is_kafka else 1):
+    for name in list(names) * (WARM_UP_RUNS if session.is_kafka else 1):
         with _start(session, name) as generator:
-            generator.call((WARM_UP_S if is_kafka else LEAD_IN_S) * min(session.bench.scale, 1.0))
+            generator.call((WARM_UP_S if session.is_kafka else LEAD_IN_S) * min(session.bench.scale, 1.0))
         saturation.wait_until_idle(session.broker)  # under load, the compiler gets only a fraction of a core
 
 

@@ -1,36 +1,13 @@
-"""Renders benchmark results as console tables and as the Markdown report."""
+"""Renders benchmark results as console tables."""
 
-import dataclasses
 import math
 from collections.abc import Iterable
-from pathlib import Path
 
 from tests.bench.harness.brokers import BASELINE, ODRADEK, SIDES
 from tests.bench.harness.report import format_number, format_samples, format_table_row
 from tests.bench.kafka import targets, traffic
 from tests.bench.kafka.results import CPU_KEY_SUFFIX, Measurement, Results
-from tests.bench.kafka.rows import CPU_WITHOUT_JIT, SECTIONS, TRAFFIC, TRAFFIC_METRICS, Row, Section
-
-INTRODUCTION_FILE = Path(__file__).with_name("introduction.md")
-CONCLUSION_FILE = Path(__file__).with_name("analysis.md")
-SECURITY_FILE = Path(__file__).with_name("security.md")
-METHOD_FILE = Path(__file__).with_name("method.md")
-"""Handwritten text that is included before and after the generated tables."""
-
-CHART_FILE = "benchmarks.svg"
-SUMMARY_CHART_FILE = "benchmarks-summary.svg"
-RESULTS_FILE = "benchmarks.json"
-
-USAGE_COLUMNS = {
-    "broker_cores": "Broker cores",
-    "broker_thread": "Busiest broker thread",
-    "client_cores": "Client cores",
-    "client_thread": "Busiest client thread",
-    "machine": "Machine",
-    "disk": "Disk",
-    "jit_cores": "JIT cores",
-    "quiet_samples": "Latency samples",
-}
+from tests.bench.kafka.rows import SECTIONS, TRAFFIC, TRAFFIC_METRICS, Row
 
 PARITY_TOLERANCE = 0.05
 """Without a goal, a ratio within this distance of 1 is reported as even."""
@@ -87,16 +64,6 @@ def _with_spread(measured: Measurement, side: str) -> str:
     return format_samples(measured.samples.get(side, []))
 
 
-def section_lines(section: Section, results: Results) -> list[str]:
-    """Write a section as a table."""
-    other = section.compared_with.capitalize()
-    cpu_headings = ("Odradek CPU", f"{other} CPU", "CPU ratio")
-    headings = ("Workload", "Unit", "Odradek", other, "Ratio", "Result", *cpu_headings)
-    rulers = ("---", "---", "---:", "---:", "---:", "---", "---:", "---:", "---:")
-    rows = (format_table_row(cells(_without_target(row), results)) for row in section.rows)
-    return [f"### {section.title}", "", format_table_row(headings), format_table_row(rulers), *rows, ""]
-
-
 def target_verdict(outcome: targets.Outcome) -> str:
     """Return whether a target is met. It cannot be while a workload has failed or is missing."""
     return verdict(outcome.row, outcome.worst) if outcome.is_complete or outcome.misses else "**incomplete**"
@@ -113,49 +80,6 @@ def _target_lines(results: Results) -> list[str]:
         rows.append([row.title, row.compared_with.capitalize(), ratio_text(outcome.worst), *target_cells(row), result])
     headings = ["Measurement", "Relative to", "Ratio", "Target", "Stretch", "Result"]
     return [*_table_lines("Targets", headings, rows), *misses, ""]
-
-
-def _without_target(row: Row) -> Row:
-    """The targets are for developers, so they appear on the console but not in the report."""
-    return dataclasses.replace(row, target=None, stretch_target=None)
-
-
-def _summary_lines(results: Results) -> list[str]:
-    rows = [
-        [item.row.title, item.row.compared_with.capitalize(), ratio_text(item.worst if item.is_complete else None)]
-        for item in targets.evaluate(results)
-    ]
-    return _table_lines("Summary", ["Measurement", "Relative to", "Ratio"], rows)
-
-
-def _traffic_lines(results: Results) -> list[str]:
-    """Write an overview of the ratios, the values of each metric, and the resource usage."""
-    metrics = [_without_target(metric) for metric in (*TRAFFIC_METRICS, CPU_WITHOUT_JIT)]
-    overview = [
-        [workload.title, *(_traffic_ratio(results, name, metric) for metric in metrics), _limits(results, name)]
-        for name, workload in traffic.WORKLOADS.items()
-    ]
-    for label, names in (("without", targets.REAL_CLIENTS), ("with", traffic.WORKLOADS)):
-        means = (ratio_text(targets.geometric_mean(results, names, metric.key)) for metric in metrics)
-        overview.append([f"*geometric mean of all rows, {label} replay*", *means, ""])
-    titles = [metric.title[0].upper() + metric.title[1:] for metric in metrics]
-    lines = _table_lines("Realistic traffic", ["Workload", *titles, "Saturated (Odradek / Kafka)"], overview)
-    in_flight = _medians(results, "franz-flush.in_flight")
-    lines += [f"Bold ratios favour Kafka. Mean requests in flight with `flush.messages=1`: {in_flight}.", ""]
-    rows = [
-        [
-            f"`{name}`",
-            side.capitalize(),
-            *(_with_spread(results.keys.get(name + metric.key, Measurement()), side) for metric in TRAFFIC_METRICS),
-        ]
-        for name in traffic.WORKLOADS
-        for side in SIDES
-    ]
-    headings = [f"{title} ({metric.unit})" for title, metric in zip(titles, TRAFFIC_METRICS, strict=False)]
-    lines += _table_lines("Realistic traffic: medians and ranges", ["Workload", "Broker", *headings], rows)
-    rows = [[f"`{name}`", *(_medians(results, f"{name}.{key}") for key in USAGE_COLUMNS)] for name in traffic.WORKLOADS]
-    title = "Realistic traffic: resource usage (Odradek / Kafka)"
-    return lines + _table_lines(title, ["Workload", *USAGE_COLUMNS.values()], rows)
 
 
 def _traffic_ratio(results: Results, name: str, metric: Row) -> str:
@@ -215,60 +139,3 @@ def progress(results: Results, side: str, seconds: float) -> str:
         f"{key.rpartition('.')[2]} {format_number(measured.median(side))}" for key, measured in results.keys.items()
     )
     return f"    {side:<7} {found} ({seconds:.1f} s)"
-
-
-def missing(results: Results) -> list[str]:
-    """Return the keys of rows that have neither samples for both sides nor a recorded failure."""
-    return [
-        row.key
-        for section in SECTIONS
-        for row in section.rows
-        if results.keys.get(row.key, Measurement()).ratio(ODRADEK, row.compared_with) is None
-        and not results.failures_of(row.key)
-    ]
-
-
-def document(results: Results) -> str:
-    """Render the Markdown report."""
-    lines = [INTRODUCTION_FILE.read_text(encoding="utf-8").strip(), ""]
-    lines += ["## Results", "", f"![Throughput, CPU and latency of Odradek relative to Kafka]({CHART_FILE})", ""]
-    lines += _summary_lines(results) + _traffic_lines(results)
-    for section in SECTIONS:
-        if section is not TRAFFIC:
-            lines += section_lines(section, results)
-    lines += _failures(results)
-    for path in (CONCLUSION_FILE, SECURITY_FILE, METHOD_FILE):
-        lines += [path.read_text(encoding="utf-8").strip(), ""]
-    lines += [
-        "## Environment",
-        "",
-        *(f"- {name}: {value}" for name, value in results.environment.items()),
-        *_provenance_lines(results),
-        f"- all samples: [{RESULTS_FILE}]({RESULTS_FILE})",
-        "",
-    ]
-    return "\n".join(lines)
-
-
-def _provenance_lines(results: Results) -> list[str]:
-    """List the date, commit and command that produced each group of rows."""
-    by_origin: dict[str, list[str]] = {}
-    for section in SECTIONS:
-        for row in section.rows:
-            item = results.keys.get(row.key)
-            if item is not None:
-                origin = f"measured {item.date} at commit {item.commit} by `{item.command}`, {item.rounds} rounds"
-                by_origin.setdefault(origin, []).append(f"{row.title} ({section.title})")
-    ordered = sorted(by_origin.items(), key=lambda item: len(item[1]))
-    lines = []
-    for index, (origin, titles) in enumerate(ordered):
-        if index < len(ordered) - 1:
-            lines += [f"- {origin}:", *(f"    - {title}" for title in titles)]
-        else:
-            lines.append(f"- {origin}: {'all other rows' if index else 'all rows'}")
-    return lines
-
-
-def _failures(results: Results) -> list[str]:
-    found = [f"- `{key}`: {text.splitlines()[0]}" for key, item in results.keys.items() for text in item.failures]
-    return ["### Failed measurements", "", *found, ""] if found else []

@@ -6,6 +6,7 @@ A session records the time to the first acknowledged record and always stops the
 import contextlib
 import dataclasses
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from tests.bench.harness import process, requests
@@ -17,12 +18,34 @@ from tests.bench.harness.brokers import (
     REQUEST_TIMEOUT_S,
     SINGLE_NODE,
     Broker,
+    add_tls_listener,
     time_first_record,
 )
+from tests.bench.harness.cgroup import MemoryCgroup
 from tests.bench.harness.report import percentile
 from tests.bench.kafka.results import CPU_KEY_SUFFIX, Results
 from tests.bench.kafka.tools import PerfTools
 from tests.support.clients.raw_client import RawClient, eventually
+
+JOURNALING, FLUSHING, FLUSHING_KAFKA = "odradek-journal", "odradek-flush", "kafka-flush"
+DURABLE_PROPERTIES = {
+    JOURNALING: {"odradek.log.journal.enable": "true"},
+    FLUSHING: {"odradek.log.journal.enable": "true", "odradek.log.flush.on.append": "true"},
+    FLUSHING_KAFKA: {"log.flush.interval.messages": "1"},  # unlike a topic config, it covers the internal topics
+}
+"""The sides that sync before they acknowledge. The other sides do not wait for the disk."""
+KAFKA_SIDES = (KAFKA, FLUSHING_KAFKA)
+
+SMALL_JVM_OPTIONS = (
+    "-Xms64M",
+    "-Xmx64M",
+    "-XX:-UseG1GC",
+    "-XX:+UseSerialGC",
+    "-XX:TieredStopAtLevel=1",  # the optimizing compiler needs about 40 MB, which leaves almost no page cache
+    "-XX:+ExitOnOutOfMemoryError",
+)
+SMALL_KAFKA_PROPERTIES = {"log.cleaner.dedupe.buffer.size": "2097152"}
+"""For Kafka under a memory limit. The default buffer alone takes 128 MiB of the heap."""
 
 _TUNED_BOTH = {"socket.send.buffer.bytes": "1048576", "socket.receive.buffer.bytes": "1048576"}
 TUNED_PROPERTIES = {
@@ -38,7 +61,7 @@ _POLL_INTERVAL_S = 0.005
 class Session:
     """The context passed to each workload.
 
-    `side` names the broker under test ("odradek", "kafka" or "baseline"). `prefix` is prepended to all result keys.
+    `side` names the broker under test and its durability. `prefix` is prepended to all result keys.
     """
 
     bench: Bench
@@ -48,7 +71,13 @@ class Session:
     tools: PerfTools
     results: Results
     prefix: str = ""
+    tls_flags: Mapping[str, object] = dataclasses.field(default_factory=dict)
+    cold_runs: Counter[str] = dataclasses.field(default_factory=Counter)
     record_counts_by_topic: dict[str, int] = dataclasses.field(default_factory=dict)
+
+    @property
+    def is_kafka(self) -> bool:
+        return self.side in KAFKA_SIDES
 
     def add_sample(self, key: str, value: float) -> None:
         """Add a sample of this broker."""
@@ -99,19 +128,39 @@ class Session:
 
 @contextlib.contextmanager
 def open_session(
-    bench: Bench, side: str, results: Results, properties: Mapping[str, str], *, tuned: bool = False, prefix: str = ""
+    bench: Bench,
+    side: str,
+    results: Results,
+    properties: Mapping[str, str],
+    *,
+    tuned: bool = False,
+    prefix: str = "",
+    has_tls: bool = False,
+    cgroup: MemoryCgroup | None = None,
 ) -> Iterator[Session]:
     """Start a broker and the tools. On exit, stop them and remove the directory."""
     properties = {
         **SINGLE_NODE,
         **(TUNED_PROPERTIES[KAFKA if side == KAFKA else ODRADEK] if tuned else {}),
+        **DURABLE_PROPERTIES.get(side, {}),
         **properties,
     }
-    checkout = bench.options.baseline if side == BASELINE else bench.options.checkout
-    options = {"jvm_options": TUNED_JVM_OPTIONS * tuned} if side == KAFKA else {"checkout": checkout}
-    with bench.open_broker(properties, side, **options) as broker:
+    if side not in KAFKA_SIDES:
+        options = {"checkout": bench.options.baseline if side == BASELINE else bench.options.checkout}
+    elif cgroup:
+        options = {"jvm_options": SMALL_JVM_OPTIONS}
+        properties |= SMALL_KAFKA_PROPERTIES
+    else:
+        options = {"jvm_options": TUNED_JVM_OPTIONS * tuned}
+    with bench.open_broker(properties, KAFKA if side in KAFKA_SIDES else side, **options) as broker:
+        tls_flags = add_tls_listener(broker) if has_tls else {}
+        if cgroup:
+            command = cgroup.wrap(broker.command())
+            broker.command = lambda: command
         seconds = time_first_record(broker, interval_s=_POLL_INTERVAL_S)
-        session = Session(bench, side, broker, broker.connect(), PerfTools(broker.bootstrap), results, prefix)
+        session = Session(
+            bench, side, broker, broker.connect(), PerfTools(broker.bootstrap), results, prefix, tls_flags
+        )
         try:
             session.add_sample("start", seconds)
             yield session

@@ -1,15 +1,18 @@
 """Compares Odradek with Apache Kafka in alternating sessions and writes a report. Neither broker is pinned to a core.
 
---only accepts workload names from --list, prefixes of them, or a group: traffic (real clients and replay),
-apis (small requests, such as commits and heartbeats), maintenance (compaction and offset loading), targets (these three
-and bare) or main (Java and raw clients).
-New results replace the same rows in build/bench-kafka.json. docs/reference/benchmarks.md is written, with its chart and
-a copy of the results, once every row has been measured.
+By default, the suite measures the published rows, which needs a writable memory cgroup. Once all of them have results,
+it writes docs/reference/benchmarks* and the README's figures. New results replace the same rows in
+build/bench-kafka.json, so a failed row can be repeated alone.
+
+--only accepts workload names from --list, prefixes of them, or a group. The group survey takes an hour, runs without
+the journal, and only prints its results. It includes traffic (real clients and replay), apis (small requests),
+maintenance (compaction and offset loading), targets (these three and bare) and main (Java and raw clients).
 """
 
 import argparse
 import contextlib
 import fcntl
+import itertools
 import os
 import time
 import traceback
@@ -18,9 +21,9 @@ from pathlib import Path
 
 from tests.bench.harness import generators, machine, saturation
 from tests.bench.harness.bench import Bench, alternate
-from tests.bench.harness.brokers import BASELINE, KAFKA, ODRADEK, SIDES, prepare_checkout
+from tests.bench.harness.brokers import BASELINE, IMMEDIATE_DELETION, KAFKA, ODRADEK, SIDES, prepare_checkout
 from tests.bench.harness.report import log
-from tests.bench.kafka import produce, render, small_requests, throughput, traffic, workloads
+from tests.bench.kafka import pages, produce, published, render, small_requests, throughput, traffic, workloads
 from tests.bench.kafka import results as stored
 from tests.bench.kafka.results import Measurement, Results
 from tests.bench.kafka.session import Session, open_session
@@ -30,7 +33,6 @@ from tests.support.services import java
 
 PARTS, GROUPS = workloads.NAMES, workloads.GROUPS
 RESULTS = ROOT / "build" / "bench-kafka.json"
-DOCUMENT = ROOT / "docs" / "reference" / "benchmarks.md"
 ATTEMPTS = 2
 MAX_COLD_RUNS = 2
 MAX_BARE_ROUNDS = 3
@@ -42,7 +44,10 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--baseline", type=prepare_checkout, help="also measure this checkout or git revision")
     parser.add_argument("--no-warm-up", action="store_true", help="skip the warm-up (for smoke tests)")
     parser.add_argument("--results", type=Path, default=RESULTS, help="JSON file that stores all samples")
-    parser.add_argument("--document", type=Path, default=DOCUMENT, help="path of the Markdown report")
+    parser.add_argument("--output", type=Path, default=ROOT, help="directory that receives README.md and docs/")
+    parser.add_argument(
+        "--minutes", type=float, default=18.5, help="cut the published rows' rounds short after this time"
+    )
     parser.add_argument("--lock", type=Path, help="file to lock during each session on a shared machine")
     parser.add_argument("--render", action="store_true", help="only render the report from stored results")
     parser.add_argument("--partial", action="store_true", help="write the report even if rows are missing")
@@ -50,6 +55,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def run(bench: Bench) -> None:
     all_results = stored.load(bench.options.results)
+    if not bench.options.only:
+        bench.selected = published.KEYS
     if bench.options.baseline:
         bench.options.brokers = [*bench.options.brokers, BASELINE]
     if not bench.options.render:
@@ -59,7 +66,8 @@ def run(bench: Bench) -> None:
             run_results = _measure(bench, all_results)
         print(render.table(run_results))
         bench.failures += [key for key, measured in run_results.keys.items() if measured.failures]
-    _write_document(all_results, bench.options.document, allow_missing=bench.options.partial)
+    if set(bench.selected) & set(published.KEYS):
+        _publish(all_results, bench.options.output, allow_missing=bench.options.partial)
 
 
 def _command(options: argparse.Namespace) -> str:
@@ -87,6 +95,10 @@ def _measure(bench: Bench, all_results: Results) -> Results:
 
 
 def _run_sessions(bench: Bench) -> Iterator[Results]:
+    deadline = time.monotonic() + 60 * bench.options.minutes
+    with _locked(bench.options.lock):
+        yield from published.run_single_brokers(bench)
+        yield from _run_comparisons(bench, deadline)
     for section in PAIRED_SESSION_TYPES:
         yield from _run_paired_sessions(bench, section)
     for section, session_type in SESSION_TYPES.items():
@@ -111,29 +123,52 @@ def _run_paired_sessions(bench: Bench, section: str) -> Iterator[Results]:
     if not names:
         return
 
-    def run_once(session: Session, name: str) -> Results:
-        results = _run_workload(session, name, session_type.workloads[name], attempts=1)
-        saturation.wait_until_idle(session.broker)
-        return results
-
     with _locked(bench.options.lock), contextlib.ExitStack() as stack:
         sessions = []
         for side in sorted(bench.options.brokers, key=lambda side: side != KAFKA):  # replays are recorded on the first
             log(f"{section}, startup and warm-up: {side}")
-            sessions.append(stack.enter_context(open_session(bench, side, Results(), session_type.properties)))
+            opened = open_session(bench, side, Results(), session_type.properties, has_tls=section == "traffic")
+            sessions.append(stack.enter_context(opened))
             if not bench.options.no_warm_up:
                 session_type.warm_up(sessions[-1], names)
             saturation.wait_until_idle(sessions[-1].broker)
         for position, name in enumerate(names, 1):
             log(f"{section}, {position} of {len(names)}: {name}")
-            repeats_left = min(bench.rounds - 1, MAX_COLD_RUNS)
             for session in alternate(sessions, bench.rounds):
-                results = run_once(session, name)
-                while repeats_left and not traffic.is_warm(results, name):
-                    repeats_left -= 1
-                    log("repeating that run, because the JIT compiler was busy")
-                    results = run_once(session, name)
-                yield results
+                yield _run_warm(session, name, session_type.workloads[name])
+
+
+def _run_comparisons(bench: Bench, deadline: float) -> Iterator[Results]:
+    """Run every published workload once per round, so that a slow minute or the deadline costs each only one sample."""
+    names = [name for name in published.WORKLOADS if published.PREFIX + name in bench.selected]
+    with contextlib.ExitStack() as stack:
+        sessions = {}
+        for side in dict.fromkeys(side for name in names for side in published.sides_of(name)):
+            log(f"startup and warm-up: {side}")
+            opened = open_session(bench, side, Results(), IMMEDIATE_DELETION, prefix=published.PREFIX, has_tls=True)
+            sessions[side] = stack.enter_context(opened)
+            if not bench.options.no_warm_up:
+                published.warm_up(sessions[side], names)
+        for number, name in itertools.product(range(1, bench.rounds + 1), names):
+            if number > 1 and time.monotonic() > deadline:
+                log("skipping the remaining runs because of --minutes")
+                return
+            log(f"round {number} of {bench.rounds}: {name}")
+            sides = published.sides_of(name)
+            for side in sides if number % 2 else reversed(sides):
+                yield _run_warm(sessions[side], name, published.run)
+
+
+def _run_warm(session: Session, name: str, workload: Workload) -> Results:
+    """Run a workload on a long-running broker. Discard a few runs per workload in which the JIT compiler was busy."""
+    max_cold_runs = min(session.bench.rounds - 1, MAX_COLD_RUNS)
+    while True:
+        results = _run_workload(session, name, workload, attempts=1)
+        saturation.wait_until_idle(session.broker)
+        if traffic.is_warm(results, session.prefix + name) or session.cold_runs[name] == max_cold_runs:
+            return results
+        session.cold_runs[name] += 1
+        log("repeating that run, because the JIT compiler was busy")
 
 
 def _run_session(bench: Bench, session_type: SessionType, selected: dict[str, Workload], side: str) -> Results:
@@ -211,16 +246,17 @@ def _locked(path: Path | None) -> Iterator[None]:
         yield
 
 
-def _write_document(all_results: Results, path: Path, *, allow_missing: bool) -> None:
-    """Write the Markdown report, its chart and its raw results if every row has been measured."""
-    missing = render.missing(all_results)
-    if missing and not allow_missing:
-        print(f"{path.name} not written; {len(missing)} rows have no results, such as {', '.join(missing[:5])}")
+def _publish(all_results: Results, root: Path, *, allow_missing: bool) -> None:
+    """Write the pages, the chart and the raw results if every published row has been measured."""
+    keys = {key: item for key, item in all_results.keys.items() if key.startswith(published.PREFIX)}
+    results = Results(keys, all_results.environment)
+    if (missing := published.find_missing(results)) and not allow_missing:
+        print(f"the pages were not written; measure the remaining rows with --only {' '.join(missing)}")
         return
     from tests.bench.kafka import chart
 
-    chart.write(all_results, path.with_name(render.CHART_FILE))
-    chart.write_summary(all_results, path.with_name(render.SUMMARY_CHART_FILE))
-    stored.save(path.with_name(render.RESULTS_FILE), all_results)
-    path.write_text(render.document(all_results), encoding="utf-8")
-    print(f"wrote {path}")
+    stored.save(root / pages.RESULTS_FILE, results)
+    for path, text in pages.render(results).items():
+        (root / path).write_text(text, encoding="utf-8")
+    chart.write(results, root / pages.CHART_FILE)
+    print(pages.format_summary(results))

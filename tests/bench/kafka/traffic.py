@@ -5,11 +5,10 @@ import contextlib
 import dataclasses
 import struct
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from tests.bench.harness import generators, process, saturation
-from tests.bench.harness.brokers import KAFKA
 from tests.bench.harness.generators import LOADGEN, RDKAFKA, RECORDS, Generator
 from tests.bench.harness.requests import MIB, count_records
 from tests.bench.kafka import partitions
@@ -58,6 +57,7 @@ class Traffic:
     is_flushed: bool = False
     is_replay: bool = False
     is_catch_up: bool = False
+    is_tls: bool = False
     duration_s: float = MEASURE_S
 
     @property
@@ -75,6 +75,7 @@ class Traffic:
             self.is_transactional and "transactions",
             self.is_flushed and "flush.messages=1",
             self.is_catch_up and "catch-up read",
+            self.is_tls and "TLS",
             self.duration_s != MEASURE_S and f"{self.duration_s:.0f} s runs",
         )
         return ", ".join(filter(None, parts))
@@ -105,20 +106,24 @@ WORKLOADS = {
     "sarama-bulk": Traffic(SARAMA, 24, producers=4, send_records=100, median_bytes=4096),
     "sarama-catch-up": Traffic(SARAMA, 24, producers=4, send_records=100, median_bytes=4096, is_catch_up=True),
     "sarama-small": Traffic(SARAMA, producers=16, send_records=1),
+    "sarama-sequential": Traffic(SARAMA, 1, send_records=1),
     "sarama-transactions": Traffic(SARAMA, producers=4, send_records=10, is_transactional=True),
     "replay-franz-12p-headers": Traffic(FRANZ_GO, headers=3, is_replay=True),
     "replay-franz-12p-zstd-headers": Traffic(FRANZ_GO, codec="zstd", headers=3, is_replay=True),
     "replay-franz-500p-lz4-headers": Traffic(FRANZ_GO, 500, "lz4", 3, is_replay=True),
     "replay-rdkafka-12p-gzip": Traffic(LIBRDKAFKA, codec="gzip", is_replay=True),
     "replay-rdkafka-12p-snappy": Traffic(LIBRDKAFKA, codec="snappy", is_replay=True),
+    "tls-franz-tail": Traffic(FRANZ_GO, groups=1, is_tls=True),
+    "tls-replay": Traffic(FRANZ_GO, headers=3, is_replay=True, is_tls=True),
     "franz-5000p": Traffic(FRANZ_GO, 5_000),
     "rdkafka-5000p": Traffic(LIBRDKAFKA, 5_000),
 }
+SUSTAINED = Traffic(FRANZ_GO, duration_s=30.0)
 
 
 def warm_up(session: Session, names: Iterable[str]) -> None:
     """Exercise the clients, codecs and APIs of the given workloads. Kafka gets more time for its JIT compiler."""
-    seconds = (30.0 if session.side == KAFKA else 3.0) * min(session.bench.scale, 1.0)
+    seconds = (30.0 if session.is_kafka else 3.0) * min(session.bench.scale, 1.0)
     variants = dict.fromkeys(
         dataclasses.replace(WORKLOADS[name], partitions=12, headers=3, is_replay=False) for name in names
     )
@@ -131,18 +136,19 @@ def warm_up(session: Session, names: Iterable[str]) -> None:
     with generators.start([LOADGEN, "probe"], broker=session.broker.bootstrap, topic=QUIET_TOPIC) as probe:
         probe.call(1)
         for traffic in variants:
+            has_small_requests = traffic.client == SARAMA and not traffic.median_bytes
             with _topic(session, "warm-up", traffic) as topic:
                 with _start_load(session, traffic, topic) as load:
-                    records = load.call(variant_s)["records"]
+                    records = load.call(seconds / 4 if has_small_requests else variant_s)["records"]
                 if traffic.groups:
-                    with generators.start([LOADGEN, "consume"], **flags) as consumer:
+                    with generators.start([LOADGEN, "consume"], topic=topic, **_listener(session, traffic)) as consumer:
                         consumer.call(records)
 
 
 def is_warm(results: Results, name: str) -> bool:
     """Return False if Kafka's JIT compiler was still busy during a run."""
     jit = results.keys.get(f"{name}.jit_cores")
-    return jit is None or (jit.median(KAFKA) or 0.0) <= saturation.MAX_JIT_CORES
+    return jit is None or max(map(jit.median, jit.samples)) <= saturation.MAX_JIT_CORES
 
 
 def run(session: Session, name: str) -> None:
@@ -175,6 +181,10 @@ def _topic(session: Session, name: str, traffic: Traffic) -> Iterator[str]:
             session.delete_topic(topic)
 
 
+def _listener(session: Session, traffic: Traffic) -> Mapping[str, object]:
+    return session.tls_flags if traffic.is_tls else {"broker": session.broker.bootstrap}
+
+
 def _start_load(session: Session, traffic: Traffic, topic: str) -> contextlib.AbstractContextManager[Generator]:
     """Start the client that a row measures."""
     if not traffic.is_catch_up:
@@ -187,7 +197,7 @@ def _start_load(session: Session, traffic: Traffic, topic: str) -> contextlib.Ab
 
 
 def _start_producer(session: Session, traffic: Traffic, topic: str) -> contextlib.AbstractContextManager[Generator]:
-    flags = {"broker": session.broker.bootstrap, "topic": topic}
+    flags = {**_listener(session, traffic), "topic": topic}
     if traffic.is_replay:
         directory = _recording(session, topic)
         per_request = directory.with_suffix(".batches-per-request").read_text(encoding="ascii")
@@ -221,7 +231,7 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
         end_offsets = count_records(session.client, topic, traffic.partitions)
         consumers = []
         if traffic.groups:
-            flags = {"broker": broker.bootstrap, "topic": topic, "clients": traffic.groups}
+            flags = {**_listener(session, traffic), "topic": topic, "clients": traffic.groups}
             consumers.append(stack.enter_context(generators.start([LOADGEN, "consume"], **flags)))
         clients = [client.pid for client in (load, *consumers)]
         probe.call(0)
@@ -269,6 +279,18 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
     session.add_cpu_sample(name, cpu.total_s, measured["records"])
     for key, value in values.items():
         session.add_sample(f"{name}.{key}", value)
+
+
+def run_sustained(session: Session, name: str) -> None:
+    """Measure one long run after a warm-up on the same topic, and record the size of the log."""
+    for topic, count in ((QUIET_TOPIC, 1), (name, SUSTAINED.partitions)):
+        session.client.create_topic(topic, count)
+    duration_s = SUSTAINED.duration_s * session.bench.scale
+    with _start_producer(session, SUSTAINED, name) as producer:
+        producer.call(duration_s / 3)
+    _measure(session, name, SUSTAINED, name, duration_s)
+    segments = session.broker.data_directory.glob(f"{name}-*/*.log")
+    session.add_sample(f"{name}.written", sum(path.stat().st_size for path in segments) / 1e6)
 
 
 def _recording(session: Session, name: str) -> Path:

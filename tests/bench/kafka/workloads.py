@@ -15,6 +15,7 @@ from tests.bench.kafka import (
     offsets,
     partitions,
     produce,
+    published,
     restarts,
     small_requests,
     tail,
@@ -98,15 +99,17 @@ SESSION_TYPES = {
 BARE = "bare"
 """The comparison with the baseline server."""
 
-GROUPS = {
-    **{name: list(session_type.workloads) for name, session_type in PAIRED_SESSION_TYPES.items()},
-    "targets": [*_PAIRED, BARE],
-    "main": list(_main()),
-}
-"""Names for groups of workloads that have no common prefix."""
-
-NAMES = [
+_SURVEY = [
     *_PAIRED,
     *(session_type.prefix + name for session_type in SESSION_TYPES.values() for name in session_type.workloads),
     BARE,
 ]
+NAMES = [*published.KEYS, *_SURVEY]
+
+GROUPS = {
+    **{name: list(session_type.workloads) for name, session_type in PAIRED_SESSION_TYPES.items()},
+    "targets": [*_PAIRED, BARE],
+    "survey": _SURVEY,
+    "main": list(_main()),
+}
+"""Names for groups of workloads that have no common prefix."""

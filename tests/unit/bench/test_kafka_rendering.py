@@ -1,28 +1,16 @@
-"""Tests for the benchmark report: verdicts, number formatting and missing measurements."""
-
-import re
+"""Tests for the benchmark's console report: verdicts, number formatting and the selection of rows."""
 
 import pytest
 
 from tests.bench.harness.bench import select_names
 from tests.bench.harness.brokers import BASELINE, KAFKA, ODRADEK
 from tests.bench.harness.report import format_number
-from tests.bench.kafka import render, suite, workloads
-from tests.bench.kafka.results import Results, load
+from tests.bench.kafka import render, workloads
+from tests.bench.kafka.results import Results
 from tests.bench.kafka.rows import BASELINE_GOALS, SECTIONS, Row
 
 HIGHER_IS_BETTER = Row("more", "more", "records/s", False, 1.0, 1.3)
 LOWER_IS_BETTER = Row("less", "less", "MB", True, 1 / 6, 1 / 10)
-
-
-def _build_complete_results(commit: str = "abc") -> Results:
-    results = Results(environment={"kernel": "Linux"})
-    for section in SECTIONS:
-        for row in section.rows:
-            for side in (ODRADEK, row.compared_with):
-                results.add_sample(row.key, side, 1.0)
-    results.set_provenance(commit=commit, date="2026-01-01", command="make bench")
-    return results
 
 
 @pytest.mark.parametrize(
@@ -61,54 +49,11 @@ def test_small_ratios_have_three_decimals(value: float | None, text: str) -> Non
     assert render.ratio_text(value) == text
 
 
-def test_row_measured_for_one_broker_is_missing() -> None:
-    results = _build_complete_results()
-    del results.keys["produce-1k"].samples[KAFKA]
-    assert render.missing(results) == ["produce-1k"]
-    results.fail("produce-1k", "kafka: why")
-    assert render.missing(results) == []
-    assert "- `produce-1k`: kafka: why" in render.document(results)
-
-
-def test_workload_failure_applies_to_all_its_rows() -> None:
-    results = _build_complete_results()
-    for key in [key for key in results.keys if key.startswith("partitions")]:
-        del results.keys[key]
-    assert len(render.missing(results)) > 5
-    results.fail("partitions", "kafka: slow")
-    assert render.missing(results) == []
-    assert "| **failed** |" in render.document(results)
-
-
-def test_rows_from_other_commits_are_listed() -> None:
-    results = _build_complete_results("abc")
-    later = Results()
-    for side in (ODRADEK, KAFKA):
-        later.add_sample("compaction", side, 2.0)
-    later.set_provenance(commit="def", date="2026-02-02", command="make bench ARGS=x")
-    results.merge(later)
-    text = render.document(results)
-    assert "- measured 2026-01-01 at commit abc by `make bench`, 1 rounds: all other rows" in text
-    assert "- measured 2026-02-02 at commit def by `make bench ARGS=x`, 1 rounds:\n    - compaction of" in text
-    assert text.index("commit def") < text.index("all other rows")
-
-
 def test_zero_medians_have_no_ratio() -> None:
     results = Results()
     for side in (ODRADEK, KAFKA):
         results.add_sample(LOWER_IS_BETTER.key, side, 0.0)
     assert render.cells(LOWER_IS_BETTER, results)[4:6] == ["-", "below resolution"]
-
-
-def test_report_contains_all_rows_and_static_sections() -> None:
-    text = render.document(_build_complete_results())
-    assert all(f"| {row.title} |" in text for section in SECTIONS for row in section.rows)
-    assert render.INTRODUCTION_FILE.read_text(encoding="utf-8").strip() in text
-    assert render.CONCLUSION_FILE.read_text(encoding="utf-8").strip() in text
-
-
-def test_report_does_not_mention_targets() -> None:
-    assert re.findall(r"(?i)\btarget\b|stretch|missed", render.document(_build_complete_results())) == []
 
 
 def test_every_row_comes_from_a_workload() -> None:
@@ -135,11 +80,6 @@ def test_workloads_are_selected_by_name_prefix_or_group(patterns: list[str], exp
 
 def test_bare_rows_are_compared_with_baseline() -> None:
     assert {row.compared_with for row in BASELINE_GOALS.rows} == {BASELINE}
-
-
-def test_published_page_is_rendered_from_the_recorded_results() -> None:
-    results = load(suite.DOCUMENT.with_name(render.RESULTS_FILE))
-    assert render.document(results) == suite.DOCUMENT.read_text(encoding="utf-8")
 
 
 def test_table_shows_only_measured_rows() -> None:
