@@ -85,7 +85,7 @@ class ConsumerGroupContext:
     def record_departure(self, group: ConsumerGroup, reason: str, member: Member) -> None:
         """Like `record_rebalance`, for a `member` that is about to be removed from `group`."""
         self.stats.rebalances[group.group_type] += 1
-        topics = group.subscribed_topic_names
+        topics = group.subscribed_topics() if group.regex_counts else group.subscribed_topic_names
         self.stats.rebalance_log.add(group.group_id, self.now_ms(), reason, member, former_topics=topics)
 
     def record_member_update(

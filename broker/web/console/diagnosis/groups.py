@@ -25,7 +25,7 @@ STALLED_MS = 6 * 60_000
 MIN_OBSERVED_MS = 2 * 60_000
 """No lag is reported earlier. A stall is reported this early if a member has departed, or no member remains."""
 RETIRED_MS = 86_400_000
-"""A group without members that has not committed for this long is no longer expected to return."""
+"""A group that has left a topic, and has not committed for this long, is no longer expected to return."""
 NOT_READY_MS = 30_000
 """A new streams group is not ready until its internal topics have been created."""
 BEHIND_SECONDS = 300
@@ -83,6 +83,7 @@ class Consumption(NamedTuple):
 
     Attributes:
         is_simple: Whether the group has only ever stored offsets, as for consumers that assign partitions themselves.
+        is_unsubscribed: Whether the members subscribe only to other topics.
         last_commit_ms: None if the group has no commit in the topic.
         moved_ms: When an offset in the topic last moved, if that has been observed.
         samples: The topic's lag history, oldest first. Empty unless a partition has `lag_seconds`.
@@ -97,6 +98,7 @@ class Consumption(NamedTuple):
     member_count: int
     is_simple: bool = False
     is_share: bool = False
+    is_unsubscribed: bool = False
     last_commit_ms: int | None = None
     moved_ms: int | None = None
     samples: Sequence[LagSample] = ()
@@ -167,7 +169,7 @@ def _report_stall(
     return finding._replace(
         client_reason="" if departure is None else departure.client_reason,
         transactional_id=blocked.blocker.transactional_id if blocked and blocked.blocker else None,
-        offers_skip=not consumption.is_share and not all(each.blocker for each in stalled),
+        offers_skip=not (consumption.is_share or consumption.is_unsubscribed or all(each.blocker for each in stalled)),
     )
 
 
@@ -176,6 +178,8 @@ def _list_facts(consumption: Consumption, stalled_ms: int, now_ms: int) -> Itera
         yield f"It has {pluralize(consumption.member_count, 'member')}, and its state is {consumption.state}."
     else:
         yield "Its offsets were committed without joining the group." if consumption.is_simple else "It has no members."
+    if consumption.is_unsubscribed:
+        yield "Its members subscribe only to other topics."
     if consumption.moved_ms is not None and now_ms - consumption.moved_ms < stalled_ms:
         yield f"Its offset in another partition moved about {_format_ms(now_ms - consumption.moved_ms)} ago."
     elif consumption.last_commit_ms is not None:

@@ -163,7 +163,8 @@ class ConsumptionReader:
                     stall = series.get_stall(index, each.offset if each.has_commit else NO_OFFSET)
                     age_s = ages.get((group_id, topic, str(index))) or 0
                     if age_s > BEHIND_SECONDS or (stall and self._now_ms - stall.since_ms >= MIN_OBSERVED_MS):
-                        client_hash = None if each.is_start_known or not owners else owners.get((topic, index))
+                        asks_peer = not each.is_start_known and self._components.partitions.find((topic, index)) is None
+                        client_hash = owners.get((topic, index)) if asks_peer and owners else None
                         candidates[index] = _Candidate(Position(topic, index, each.offset, client_hash), stall, age_s)
                 yield consumption, candidates
 
@@ -202,6 +203,7 @@ class ConsumptionReader:
             member_count=len(group.members),
             is_simple=isinstance(group, ClassicGroup) and group.is_simple,
             is_share=group.group_type == "share",
+            is_unsubscribed=not group.is_subscribed_to(topic) and bool(group.subscribed_topic_names),
             last_commit_ms=max((each.commit_timestamp_ms for each in commits.values()), default=None),
             moved_ms=series.moved_ms,
             events=self._coordinators.groups.group_stats.rebalance_log.get(group_id),
@@ -210,7 +212,7 @@ class ConsumptionReader:
 
     def _is_expected_to_consume(self, consumption: Consumption, commits: Mapping[int, CommittedOffset]) -> bool:
         """Return False for a retired group, and for a copy of a group whose members are at the source of a mirror."""
-        if consumption.member_count:
+        if consumption.member_count and not consumption.is_unsubscribed:
             return True
         is_copy = commits and all(each.is_mirrored for each in commits.values())
         if is_copy and self._components.is_mirror_topic(consumption.topic):
@@ -218,7 +220,9 @@ class ConsumptionReader:
         active_ms = consumption.last_commit_ms
         if active_ms is None:
             active_ms = self._now_ms - min(each.stalled_ms for each in consumption.partitions)
-        return self._now_ms - max([active_ms, *(each.time_ms for each in consumption.events[-1:])]) < RETIRED_MS
+        if consumption.events and not consumption.is_unsubscribed:
+            active_ms = max(active_ms, consumption.events[-1].time_ms)
+        return self._now_ms - active_ms < RETIRED_MS
 
     async def _hash_owners(self, group: AnyGroup) -> dict[tuple[str, int], int]:
         owners: dict[tuple[str, int], int] = {}

@@ -226,6 +226,18 @@ async def test_group_state_survives_restart() -> None:
     assert stored_state(rig.restarted()) == stored_state(rig)
 
 
+async def test_topics_of_a_regex_are_remembered_after_a_departure() -> None:
+    rig = make_rig()
+    member = SimConsumer(rig, "m1", topics=None, regex="u|t")
+    async with asyncio.timeout(30):
+        while not member.owned:
+            await member.step()
+            await rig.time.advance(1_000)
+    await member.leave()
+    log = rig.coordinator.group_stats.rebalance_log
+    assert set(log.get_former_topics("g", log.get("g")[-1].time_ms)) == {"t", "u"}
+
+
 async def test_previous_epoch_is_accepted_after_lost_response() -> None:
     rig = make_rig()
     first = SimConsumer(rig, "m1")

@@ -155,6 +155,25 @@ async def test_idle_consumer_is_not_confused_with_an_older_one_that_has_the_same
     assert await app.run(400, live=()) == []
 
 
+async def test_earlier_client_with_the_same_id_does_not_hide_a_member_that_never_fetches(tmp_path: Path) -> None:
+    app = Application(tmp_path, ALL)
+    app.fetch(1_000)
+    app.harness.host.timers.advance_ms(1_000)
+    app.log.add("g", app.harness.host.clock.now_ms(), "joined the group")
+    assert [issue.kind for issue in await app.run(400, live=())] == ["group_stalled"]
+
+
+async def test_topic_that_the_members_have_left_is_listed_for_a_day_without_a_skip(tmp_path: Path) -> None:
+    app = Application(tmp_path, ALL)
+    app.catch_up()
+    app.group.update_member(ConsumerGroupMember("m0", topic_names=frozenset("u")))
+    [issue] = await app.run(400)
+    assert "other topics" in issue.evidence and not issue.offers_skip
+    app.harness.host.timers.advance_ms(86_400_000)
+    app.group.update_member(app.leave())
+    assert await app.run(400) == []
+
+
 async def test_blocked_consumer_has_no_cause_and_no_record_is_singled_out(tmp_path: Path) -> None:
     app = Application(tmp_path, ALL)
     app.catch_up()
