@@ -320,8 +320,9 @@ async def test_empty_group_is_listed_deleted_and_expired() -> None:
     for current_rig in (rig, rig.restarted()):
         assert (await current_rig.call(ListGroupsRequest(), 5)).groups == []
         assert await current_rig.committed("g") == {}
-    await heartbeat_until_reconciled(first)
-    await first.leave()
+    second = SimConsumer(rig, "m2")
+    await heartbeat_until_reconciled(second)
+    await second.leave()
     for awaited_ids in (["g"], []):
         rig.coordinator.group_stats.rebalance_log.awaited_group_ids = awaited_ids
         await rig.coordinator.expire_offsets()
