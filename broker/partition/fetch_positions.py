@@ -58,14 +58,13 @@ class FetchPositions:
                 positions[connection_id] = _Position(hash_client(client_id, host), offset, self._now_ms())
                 self._used_bytes += POSITION_BYTES
 
-    def find_lowest(self, partition: Partition | None, client_hashes: Container[int], joined_ms: int = 0) -> int | None:
-        """Return the offset at which the clients have started, or None if it is unknown or ambiguous.
+    def find_lowest(self, partition: Partition | None, client_hashes: Container[int], joined_ms: int = 0) -> set[int]:
+        """Return the offsets at which the connections of the clients have started.
 
         A connection that fetched before the group was joined at `joined_ms` belongs to another consumer.
         """
         positions = self._select(partition, client_hashes)
-        offsets = {each.lowest_offset for each in positions if each.first_fetch_ms >= joined_ms}
-        return offsets.pop() if len(offsets) == 1 else None
+        return {each.lowest_offset for each in positions if each.first_fetch_ms >= joined_ms}
 
     def find_latest(self, partition: Partition | None, client_hashes: Container[int]) -> int | None:
         """Return the offset of the clients' latest fetch, or None if it is unknown or ambiguous."""

@@ -99,6 +99,8 @@ class TopicLagHistory:
     Attributes:
         stalled: The partitions that had a lag when it was last known.
         initial_offsets: For the partitions without a commit, the lowest offset that a member has fetched from.
+        ambiguous_clients: By partition, the sum of the members' hashes if their connections have disagreed about that
+            offset. The connection that remains after others close may not be the member's.
         moved_ms: The time of the last sample in which a committed offset had changed, or None if none has.
     """
 
@@ -108,6 +110,7 @@ class TopicLagHistory:
         self.committed = array("d")
         self.stalled: dict[int, Stall] = {}
         self.initial_offsets: dict[int, int] = {}
+        self.ambiguous_clients: dict[int, int] = {}
         self.moved_ms: int | None = None
         self._offset_sum = 0
 
@@ -301,7 +304,7 @@ class LagHistory:
             history = self._groups.get(group_id) or _GroupHistory()
             shares, offsets = share_positions.get(group_id, {}), shard.offsets.get_group_offsets(group_id)
             subscribed = dict.fromkeys(list_consumed_topics(group, ()) or former_topics.get(group_id, ()))
-            client_hashes = cache(partial(_hash_clients, group))
+            client_hashes = cache(partial(hash_members, group))
             for topic in list(dict.fromkeys((*(shares or offsets), *subscribed)))[:free_series]:
                 commits = dict(offsets.get(topic, {}))
                 uncommitted = end_offsets.bound_lags(group, topic, commits)
@@ -340,13 +343,18 @@ class LagHistory:
         joined_ms: int,
     ) -> None:
         partitions, offsets = self._partitions, series.initial_offsets
+        clients = sum(client_hashes)
         async for index, _, _ in sliced(uncommitted):
-            offset = partitions.fetch_positions.find_lowest(partitions.find((topic, index)), client_hashes, joined_ms)
-            if offset is not None:
+            started = partitions.fetch_positions.find_lowest(partitions.find((topic, index)), client_hashes, joined_ms)
+            if len(started) > 1:
+                series.ambiguous_clients[index] = clients
+            elif started and series.ambiguous_clients.get(index) != clients:
+                [offset] = started
                 offsets[index] = min(offset, offsets.get(index, offset))
 
 
-def _hash_clients(group: AnyGroup) -> set[int]:
+def hash_members(group: AnyGroup) -> set[int]:
+    """Return the keys of the members of `group` in `FetchPositions`."""
     members: Iterable[Member] = group.members.values()
     return {hash_client(member.client_id, member.client_host) for member in members}
 

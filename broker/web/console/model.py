@@ -10,7 +10,6 @@ watermark.
 from enum import Enum
 from typing import NamedTuple
 
-from odradek.broker.coordinator.runtime.rebalance_log import GroupEvent
 from odradek.broker.monitoring.lag.history import LagSample
 from odradek.broker.runtime.loggers import RecentLogEntry
 
@@ -254,7 +253,8 @@ class OffsetRow(NamedTuple):
     commit_time_ms: int | None = None
     client_id: str | None = None
     """The client to which the partition is assigned, if it is one of the listed members. None for a share group."""
-    client_host: str = ""
+    client_hash: int | None = None
+    """Identifies the fetches of that client or, in an empty group, of the last member. None if it is not unique."""
     fetched_offset: int | None = None
     """The offset in that client's latest Fetch request. None unless the request can be attributed to the client."""
     stalled_ms: int | None = None
@@ -520,6 +520,16 @@ class TopicDetail(NamedTuple):
     """The live brokers that did not report their partitions and groups."""
 
 
+class GroupEventRow(NamedTuple):
+    """A join, departure or rebalance. `client_reason` is empty unless the user may describe everything."""
+
+    time_ms: int
+    reason: str
+    client_id: str
+    client_reason: str
+    starts_rebalance: bool
+
+
 class GroupDetail(NamedTuple):
     """The data for a group page: a limited number of members and all committed offsets."""
 
@@ -530,7 +540,7 @@ class GroupDetail(NamedTuple):
     coordinator: int
     lag_history: tuple[LagSample, ...]
     """Oldest first, ending with the current lag."""
-    events: tuple[GroupEvent, ...]
+    events: tuple[GroupEventRow, ...]
     """The latest ones that the coordinator has seen since it started, newest first."""
     broker: BrokerSummary | None = None
     """The broker that serves the page, which need not be the coordinator."""

@@ -15,7 +15,6 @@ from itertools import chain
 from typing import Any, TypeVar
 
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.partition.fetch_positions import hash_client
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.names import looks_shortened
 from odradek.broker.runtime.timeouts import timeout
@@ -193,11 +192,7 @@ async def require_group(page: PageContext) -> GroupDetail:
 
 async def find_fetched_offsets(page: PageContext, rows: Iterable[OffsetRow]) -> dict[tuple[str, int], int]:
     """Ask the leaders for the known fetched offsets of one page of `rows`, by topic and partition."""
-    owned = [
-        (row.topic, row.partition, hash_client(row.client_id, row.client_host))
-        for row in rows
-        if row.client_id is not None
-    ]
+    owned = [(row.topic, row.partition, row.client_hash) for row in rows if row.client_hash is not None]
     if not owned:
         return {}
     results, _ = await read_from_all(page, read_fetched_offsets, *map(list, zip(*owned, strict=True)))

@@ -86,7 +86,7 @@ class Consumption(NamedTuple):
         is_unsubscribed: Whether the members subscribe only to other topics.
         last_commit_ms: None if the group has no commit in the topic.
         moved_ms: When an offset in the topic last moved, if that has been observed.
-        samples: The topic's lag history, oldest first. Empty unless a partition has `lag_seconds`.
+        samples: The topic's lag history, oldest first. Empty if no finding needs it.
         events: The group's rebalance log.
         errors: The recent errors of requests that name the group.
     """
@@ -148,6 +148,8 @@ def _report_stall(
         f"for at least {_format_ms(stalled_ms)}, with {_describe_lag(stalled)}"
     )
     facts = list(_list_facts(consumption, stalled_ms, now_ms))
+    if (longest := max(stalled, key=lambda each: each.stalled_ms)).stalled_ms - stalled_ms >= MIN_OBSERVED_MS:
+        facts.append(f"Partition {longest.partition} has been stalled for at least {_format_ms(longest.stalled_ms)}.")
     explanation = Explanation()
     if not consumption.member_count and not consumption.is_simple:
         explanation = Explanation(next_step="Check whether the application is running, and read its log.")
@@ -182,6 +184,7 @@ def _list_facts(consumption: Consumption, stalled_ms: int, now_ms: int) -> Itera
         yield "Its members subscribe only to other topics."
     if consumption.moved_ms is not None and now_ms - consumption.moved_ms < stalled_ms:
         yield f"Its offset in another partition moved about {_format_ms(now_ms - consumption.moved_ms)} ago."
+        yield from filter(None, [_describe_trend(consumption, now_ms)])
     elif consumption.last_commit_ms is not None:
         yield f"Its last commit in this topic was {_format_ms(now_ms - consumption.last_commit_ms)} ago."
     elif not consumption.is_share:
@@ -194,16 +197,24 @@ def _list_facts(consumption: Consumption, stalled_ms: int, now_ms: int) -> Itera
 
 
 def _check_age(consumption: Consumption, now_ms: int) -> Finding | None:
+    age_s = max(each.lag_seconds for each in consumption.partitions)
+    if not age_s or not (trend := _describe_trend(consumption, now_ms)):
+        return None
+    predicate = (
+        f"is {format_duration(age_s)} behind in {consumption.topic}, with {_describe_lag(consumption.partitions)}"
+    )
+    return consumption.report(Problem.GROUP_BEHIND, predicate, Explanation(evidence=trend))
+
+
+def _describe_trend(consumption: Consumption, now_ms: int) -> str:
+    """Return an empty string unless there has been a lag for MIN_OBSERVED_MS."""
     lagging = list(takewhile(lambda sample: sample.lag > 0, reversed(consumption.samples)))
     earlier = next((each for each in lagging if now_ms - each.time_ms >= MIN_OBSERVED_MS), None)
     if earlier is None:
-        return None
-    age = format_duration(max(each.lag_seconds for each in consumption.partitions))
-    predicate = f"is {age} behind in {consumption.topic}, with {_describe_lag(consumption.partitions)}"
-    change = sum(each.lag for each in consumption.partitions) - earlier.lag
+        return ""
+    change = (lagging[0].lag if consumption.is_share else sum(p.lag for p in consumption.partitions)) - earlier.lag
     trend = f"{'grown' if change > 0 else 'fallen'} by {abs(change):,}" if change else "not changed"
-    evidence = f"The lag has {trend} in the last {_format_ms(now_ms - earlier.time_ms)}."
-    return consumption.report(Problem.GROUP_BEHIND, predicate, Explanation(evidence=evidence))
+    return f"Its lag in the topic has {trend} in the last {_format_ms(now_ms - earlier.time_ms)}."
 
 
 def check_rebalances(group_id: str, events: Sequence[GroupEvent], now_ms: int) -> Iterator[Finding]:

@@ -245,7 +245,7 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
     findings += [each async for each in sliced(check_long_running(active, now_ms))]
     reader = ConsumptionReader(components, coordinators, open_transactions, _caches[components].next_records)
     async for consumption in reader.read():
-        if (finding := check_consumption(consumption, now_ms)) is not None:
+        if (finding := check_consumption(consumption, reader.now_ms)) is not None:
             findings.append(finding)
     findings += await _check_offsets_ahead(components, coordinators)
     async for group_id, waiting_ms, status in reader.read_not_ready():

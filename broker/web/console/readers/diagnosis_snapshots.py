@@ -91,12 +91,12 @@ class ConsumptionReader:
         self._coordinators = coordinators
         self._transactions = transactions
         self._next_records = next_records
-        self._now_ms = components.clock.now_ms()
+        self.now_ms = components.clock.now_ms()
         self._time_slice = TimeSlice()
         self._end_offsets = components.lag_history.create_end_offsets(coordinators.image)
         self._errors: defaultdict[tuple[str, str], list[RequestErrorRow]] = defaultdict(list)  # by group and topic
         for row in read_all_request_errors(components):
-            if self._now_ms - row.last_ms < MIN_OBSERVED_MS and row.group_id and not row.is_transient:
+            if self.now_ms - row.last_ms < MIN_OBSERVED_MS and row.group_id and not row.is_transient:
                 self._errors[row.group_id, row.topic].append(row)
 
     async def read(self) -> AsyncIterator[Consumption]:
@@ -113,8 +113,8 @@ class ConsumptionReader:
                 self._apply_next_record(each, candidates[each.partition]) if each.partition in candidates else each
                 async for each in sliced(consumption.partitions, self._time_slice)
             ]
-            is_behind = any(each.lag_seconds for each in partitions)
-            samples = history.samples(consumption.group_id, consumption.topic.__eq__) if is_behind else ()
+            has_trend = any(each.lag_seconds or (each.stalled_ms and consumption.moved_ms) for each in partitions)
+            samples = history.samples(consumption.group_id, consumption.topic.__eq__) if has_trend else ()
             yield consumption._replace(partitions=partitions, samples=samples)
 
     async def read_not_ready(self) -> AsyncIterator[tuple[str, int, Status | None]]:
@@ -124,7 +124,7 @@ class ConsumptionReader:
         async for group_id in sliced(since_ms.keys() & groups.keys(), self._time_slice):
             _, group = groups[group_id]
             if isinstance(group, StreamsGroup) and group.state is ConsumerGroupState.NOT_READY:
-                yield group_id, self._now_ms - since_ms[group_id], group.topology_status
+                yield group_id, self.now_ms - since_ms[group_id], group.topology_status
 
     def _list_groups(self) -> dict[str, tuple[GroupCoordinatorShard, AnyGroup]]:
         shards = self._coordinators.groups.shards()
@@ -139,7 +139,7 @@ class ConsumptionReader:
         async for (group_id, topic, label), offset, lag in sliced(share_rows, self._time_slice):
             series = history.topics(group_id).get(topic)
             if lag and series and (stall := series.get_stall(int(label), offset)):
-                stalled_ms = self._now_ms - stall.since_ms
+                stalled_ms = self.now_ms - stall.since_ms
                 share_lags[group_id, topic].append(PartitionLag(int(label), offset, lag, stalled_ms=stalled_ms))
         async for group_id, (shard, group) in sliced(self._list_groups().items(), self._time_slice):
             if not history.is_current(group_id) or group_id in history.not_ready_since_ms:
@@ -162,7 +162,7 @@ class ConsumptionReader:
                     index = each.partition
                     stall = series.get_stall(index, each.offset if each.has_commit else NO_OFFSET)
                     age_s = ages.get((group_id, topic, str(index))) or 0
-                    if age_s > BEHIND_SECONDS or (stall and self._now_ms - stall.since_ms >= MIN_OBSERVED_MS):
+                    if age_s > BEHIND_SECONDS or (stall and self.now_ms - stall.since_ms >= MIN_OBSERVED_MS):
                         asks_peer = not each.is_start_known and self._components.partitions.find((topic, index)) is None
                         client_hash = owners.get((topic, index)) if asks_peer and owners else None
                         candidates[index] = _Candidate(Position(topic, index, each.offset, client_hash), stall, age_s)
@@ -219,10 +219,10 @@ class ConsumptionReader:
             return False
         active_ms = consumption.last_commit_ms
         if active_ms is None:
-            active_ms = self._now_ms - min(each.stalled_ms for each in consumption.partitions)
+            active_ms = self.now_ms - min(each.stalled_ms for each in consumption.partitions)
         if consumption.events and not consumption.is_unsubscribed:
             active_ms = max(active_ms, consumption.events[-1].time_ms)
-        return self._now_ms - active_ms < RETIRED_MS
+        return self.now_ms - active_ms < RETIRED_MS
 
     async def _hash_owners(self, group: AnyGroup) -> dict[tuple[str, int], int]:
         owners: dict[tuple[str, int], int] = {}
@@ -242,7 +242,7 @@ class ConsumptionReader:
         if next_offset >= partition.offset + partition.lag:
             return partition
         if stall is not None:
-            stalled_ms = stall.measure_wait_ms(next_offset, self._now_ms)
+            stalled_ms = stall.measure_wait_ms(next_offset, self.now_ms)
             partition = partition._replace(stalled_ms=stalled_ms)
         was_waiting = stall is None or next_offset < stall.end_offsets[0]
         if was_waiting and lag_seconds - partition.stalled_ms / 1000 > BEHIND_SECONDS:

@@ -24,15 +24,16 @@ from odradek.broker.coordinator.runtime.rebalance_log import Member
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.coordinators import Coordinators
-from odradek.broker.monitoring.lag.history import EndOffsets, LagSample, TopicLagHistory
+from odradek.broker.monitoring.lag.history import EndOffsets, LagSample, TopicLagHistory, hash_members
 from odradek.broker.monitoring.lag.selection import list_consumed_topics
 from odradek.broker.monitoring.lag.timestamps import RecordTimestampCache
+from odradek.broker.partition.fetch_positions import hash_client
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.names import MAX_NAME_BYTES, measure_name, shorten_name
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
-from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, UnreadGroups
+from odradek.broker.web.console.model import GroupDetail, GroupEventRow, GroupRow, MemberRow, OffsetRow, UnreadGroups
 from odradek.broker.web.console.pagination import ROWS_PER_PAGE, sorted_range, top_groups
 from odradek.broker.web.console.readers.disk import read_from_disk
 from odradek.broker.web.console.readers.next_records import read_next_records
@@ -310,7 +311,7 @@ async def _read_group(
             _iterate_offsets(group, topic, dict(committed_offsets.get(topic, {})), after, end_offsets, owners)
             for topic in topics
         )
-        offsets = [row async for row in sliced(islice(rows, max_count))]
+        offsets = await _identify_fetchers(coordinators, group, islice(rows, max_count))
     if components.lag_history.is_current(group_id):
         offsets = [_add_stall(row, history.get(row.topic), now_ms) async for row in sliced(offsets)]
     bounds = [row.lag for row in offsets if row.committed_offset == NO_OFFSET]
@@ -325,10 +326,32 @@ async def _read_group(
         coordinator=components.config.node_id,
         lag_history=(*components.lag_history.samples(group_id, is_visible), current),
         events=tuple(
-            each if user.may_describe_everything else each._replace(client_reason="")
+            GroupEventRow(
+                time_ms=each.time_ms,
+                reason=each.reason,
+                client_id=each.client_id,
+                client_reason=each.client_reason if user.may_describe_everything else "",
+                starts_rebalance=each.starts_rebalance,
+            )
             for each in reversed(coordinators.groups.group_stats.rebalance_log.get(group_id)[-MAX_SHOWN_EVENTS:])
         ),
     )
+
+
+async def _identify_fetchers(coordinators: Coordinators, group: AnyGroup, rows: Iterable[OffsetRow]) -> list[OffsetRow]:
+    """Set `client_hash` in an empty group, and clear it if another group reads the topic with the same client."""
+    events = () if group.members else coordinators.groups.group_stats.rebalance_log.get(group.group_id)
+    last_hash = next((hash_client(e.client_id, e.client_host) for e in reversed(events) if e.is_departure), None)
+    own_hashes = {last_hash, *hash_members(group)}
+    shared_topics: set[str] = set()
+    async for other in sliced(each for shard in coordinators.groups.shards() for each in list(shard.all_groups())):
+        if other is not group and not own_hashes.isdisjoint(hash_members(other)):
+            shared_topics.update(list_consumed_topics(other, ()))
+    identified = []
+    async for row in sliced(rows):
+        client_hash = last_hash if row.client_hash is None else row.client_hash
+        identified.append(row._replace(client_hash=None if row.topic in shared_topics else client_hash))
+    return identified
 
 
 def _add_stall(row: OffsetRow, series: TopicLagHistory | None, now_ms: int) -> OffsetRow:
@@ -365,7 +388,7 @@ def _iterate_offsets(
             lag_seconds=None if lag is None or lag > 0 else 0.0,
             commit_time_ms=None if index in bounds else commits[index].commit_timestamp_ms,
             client_id=None if owner is None else owner.client_id,
-            client_host="" if owner is None else owner.client_host,
+            client_hash=None if owner is None else hash_client(owner.client_id, owner.client_host),
         )
 
 

@@ -118,7 +118,8 @@ async def read_next_records(
     ):
         partition, next_offset = components.partitions.find((topic, index)), None
         if partition is not None and client_hash is not None:
-            offset = max(offset, components.partitions.fetch_positions.find_lowest(partition, (client_hash,)) or 0)
+            started = components.partitions.fetch_positions.find_lowest(partition, (client_hash,))
+            offset = max(offset, min(started, default=0))
         offset = max(offset, 0 if partition is None else partition.log.log_start_offset)
         if partition is not None and offset >= partition.log.log_end_offset:
             next_offset = offset

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from odradek.broker.web.console.diagnosis.groups import check_rebalances
 from odradek.broker.web.console.model import HealthIssue
 from odradek.broker.web.console.readers.diagnosis import diagnose
 from odradek.broker.web.console.readers.groups import read_group, read_groups
-from odradek.broker.web.server import HttpUser
+from odradek.broker.web.server import HttpRequest, HttpUser
 from odradek.protocol.records.builder import build_batch
 from tests.support.harnesses.console import StatusHarness
 from tests.support.harnesses.monitored_security import FakeSecurity, create_acl
@@ -96,7 +97,7 @@ async def test_partitions_that_a_slow_consumer_has_not_reached_are_listed_with_i
         issues = await app.run(live=())
     [issue] = issues
     assert "in t-1, t-2, t-3 and 8 more for at least 6\xa0min" in issue.message and "up to 11,000" in issue.message
-    assert "another partition moved" in issue.evidence and not issue.cause
+    assert "another partition moved" in issue.evidence and "fallen by 220" in issue.evidence and not issue.cause
     detail = await read_group(app.harness.context, HttpUser(), "g")
     assert [(row.committed_offset, row.stalled_ms) for row in detail.offsets] == [(780, 10_000)] + [(-1, 390_000)] * 11
     assert await read_groups(app.harness.context, HttpUser()) == ([detail.group], "")
@@ -142,6 +143,7 @@ async def test_fetch_at_the_end_does_not_hide_a_blocked_consumer(tmp_path: Path,
     app = Application(tmp_path, ALL)
     app.fetch(0)
     app.fetch(1_000, connection_id)
+    app.harness.context.socket_server.connection_ids.remove(1)  # franz-go closes an idle connection
     assert [issue.kind for issue in await app.run(370, live=())] == ["group_stalled"]
 
 
@@ -172,6 +174,22 @@ async def test_topic_that_the_members_have_left_is_listed_for_a_day_without_a_sk
     app.harness.host.timers.advance_ms(86_400_000)
     app.group.update_member(app.leave())
     assert await app.run(400) == []
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+@pytest.mark.parametrize(("other_topic", "expected"), [("t", None), ("u", 7)])
+async def test_fetches_are_shown_unless_another_group_reads_the_topic_with_the_same_client_id(
+    tmp_path: Path, has_left: bool, other_topic: str, expected: int | None
+) -> None:
+    app, other = Application(tmp_path, ALL), ConsumerGroup("other")
+    other.update_member(ConsumerGroupMember("m", topic_names=frozenset(other_topic)))
+    app.harness.groups.add(other, {})
+    app.commit(0, 3)
+    app.fetch(7)
+    if has_left:
+        app.leave()
+    response = await app.harness.pages.handle(HttpRequest("/groups/g", "", "application/json"))
+    assert {row["fetched_offset"] for row in json.loads(response.body)["offsets"]} == {expected}
 
 
 async def test_blocked_consumer_has_no_cause_and_no_record_is_singled_out(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.monitoring.lag.peers import PeerOffsets
+from odradek.broker.partition.fetch_positions import hash_client
 from odradek.broker.web.console.model import GroupRow, MemberRow, OffsetRow
 from odradek.broker.web.console.readers.groups import (
     MAX_ASSIGNMENT_BYTES,
@@ -131,13 +132,14 @@ async def test_classic_group_detail(harness: StatusHarness) -> None:
     harness.groups.add(classic_group("g", assignment=assigned), {"t": {1: 0, 0: 4}})
     detail = await read_group(harness.context, HttpUser(), "g")
     assert detail is not None
+    client_hash = hash_client("app", "10.0.0.1")
     assert detail[:4] == (
         GroupRow("g", "classic", "Stable", 1, 2, 6),
         "range",
         (MemberRow("app-1", "i-1", "app", "/10.0.0.1", ("t: 0, 1",)),),
         (
-            OffsetRow("t", 0, 4, 10, 6, None, 0, "app", "/10.0.0.1"),
-            OffsetRow("t", 1, 0, 0, 0, 0.0, 0, "app", "/10.0.0.1"),
+            OffsetRow("t", 0, 4, 10, 6, None, 0, "app", client_hash),
+            OffsetRow("t", 1, 0, 0, 0, 0.0, 0, "app", client_hash),
         ),
     )
     assert detail.lag_history == (LagSample(NOW_MS, 6, 4),)
