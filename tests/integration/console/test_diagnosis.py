@@ -332,7 +332,7 @@ def test_fetches_and_reasons_of_clients_are_shown(scene: Scene, open_page: Calla
     scene.advance(7 * 60)
     slow, reason = members["slow"], "consumer poll timeout has expired."
     slow.client.request("leave_group", 5, group_id="slow", members=[{"member_id": slow.member_id, "reason": reason}])
-    expected = f"slow has committed no progress in orders-0, orders-1...up to 20...“{reason}”...max.poll.records"
+    expected = f"slow has committed no progress in orders-0, orders-1... 20. Cause...“{reason}”...max.poll.records"
     wait_for_problems(page, expected)
     scene.wait_for_lag_samples("slow")
     wait_for_problems(page, expected, path="/groups/slow")

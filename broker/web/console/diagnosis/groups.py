@@ -158,6 +158,8 @@ def _report_stall(
             "Without a commit, the lag counts from the oldest record, because the coordinator does not know where "
             "the consumers have started. If they have started at the end, the older records are not waiting."
         )
+    elif not all(each.has_commit for each in stalled):
+        facts.append("Without a commit, the lag counts from the group's first fetch since this broker started.")
     blocked = next((each for each in stalled if each.blocker), None)
     if blocked is not None:
         facts.append(
@@ -277,5 +279,5 @@ def _format_ms(duration_ms: int) -> str:
 
 
 def _describe_lag(partitions: Sequence[PartitionLag]) -> str:
-    is_exact = all(each.has_commit for each in partitions)
+    is_exact = all(each.is_start_known for each in partitions)
     return f"a lag of {'' if is_exact else 'up to '}{sum(each.lag for each in partitions):,}"
