@@ -170,10 +170,11 @@ def _report_stall(
         facts.append(f"Last departure, {_describe_event(departure, now_ms)}")
         explanation = _explain_departure(departure) or explanation
     finding = consumption.report(Problem.GROUP_STALLED, predicate, explanation._replace(evidence=" ".join(facts)))
+    has_readable_record = any(each.is_start_known and not each.blocker for each in stalled)
     return finding._replace(
         client_reason="" if departure is None else departure.client_reason,
         transactional_id=blocked.blocker.transactional_id if blocked and blocked.blocker else None,
-        offers_skip=not (consumption.is_share or consumption.is_unsubscribed or all(each.blocker for each in stalled)),
+        offers_skip=has_readable_record and not (consumption.is_share or consumption.is_unsubscribed),
     )
 
 

@@ -144,7 +144,8 @@ async def test_fetch_at_the_end_does_not_hide_a_blocked_consumer(tmp_path: Path,
     app.fetch(0)
     app.fetch(1_000, connection_id)
     app.harness.context.socket_server.connection_ids.remove(1)  # franz-go closes an idle connection
-    assert [issue.kind for issue in await app.run(370, live=())] == ["group_stalled"]
+    [issue] = await app.run(370, live=())
+    assert (issue.kind, issue.offers_skip) == ("group_stalled", connection_id == 1)
 
 
 async def test_idle_consumer_is_not_confused_with_an_older_one_that_has_the_same_client_id(tmp_path: Path) -> None:
