@@ -104,7 +104,7 @@ def populate(node: BrokerProcess, stack: ExitStack) -> None:
     for user in (fill("user", 5_000), "alice"):
         with suppress(HTTPError):
             fetch(node, "/groups/" + "9" * 2_000, user=user)
-    eventually(lambda: "may have missed" in fetch(node, "/status.json"), timeout_s=60, interval_s=1)
+    eventually(lambda: "group_loses_records" in fetch(node, "/status.json"), timeout_s=60, interval_s=1)
 
 
 @pytest.fixture

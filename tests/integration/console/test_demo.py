@@ -70,7 +70,7 @@ def test_stuck_group_is_fixed_in_the_console_and_the_shop_survives_crash_and_res
 
     ((partition, offset),) = re.findall(r"billing: .* partition (\d+), offset (\d+)", log.read_text())
     follow("Overview", "Choose a record to skip")
-    expect(page.locator("#waiting tr", has_text="forty-five").locator("[data-label^=Stalled]")).to_contain_text("min")
+    expect(page.locator("#waiting tr", has_text="forty-five").locator("[data-label^=Unchanged]")).to_contain_text("min")
     follow(f"Choose offset {offset} of partition {partition}")
     expect(page.locator("#chosen")).to_contain_text("forty-five")
     page.get_by_role("button", name="Skip 1 record").click()
