@@ -106,7 +106,7 @@ def test_lag_includes_partitions_of_other_brokers(cluster: Cluster, coordinator:
     eventually(lambda: len([value for value in values(cluster, name) if value > 0]) == 3, timeout_s=TIMEOUT_S)
     for node_id in (1, 2, 3):
         assert [group["lag"] for group in status(cluster, node_id)["inventory"]["groups"]] == [9]
-        assert "9 records" in cluster[node_id].http_get("/groups/g")
+        assert "9 offsets" in cluster[node_id].http_get("/groups/g")
 
 
 def test_console_shows_the_cluster(cluster: Cluster) -> None:
