@@ -53,5 +53,5 @@ def test_work_queue_guide(broker_factory, monkeypatch: pytest.MonkeyPatch, tmp_p
     run(reset)
     assert run(describe).split()[-2:] == ["0", "4"]
     assert re.search(r'\nodradek_share_group_lag{consumergroup="workers",.*} 4(\.0)?\n', broker.http_get("/metrics"))
-    assert re.search(r"share group.* 4 records.*Start offset", broker.http_get("/groups/workers"), re.DOTALL)
+    assert re.search(r"share group.* 4 offsets.*Start offset", broker.http_get("/groups/workers"), re.DOTALL)
     assert "workers" in broker.http_get("/groups")

@@ -75,7 +75,7 @@ def test_from_the_topic_list_to_retention_and_groups(deployment: Deployment, use
             page.goto("/groups?q=pages-")
             page.get_by_role("link", name=group_id).click()
             lag = 12 if deployment.is_secured else 24
-            expect(page.get_by_role("img", name="Lag chart")).to_have_accessible_name(re.compile(f" {lag} records"))
+            expect(page.get_by_role("img", name="Lag chart")).to_have_accessible_name(re.compile(f" {lag} offsets"))
             expect(page.locator(".card", has_text="Time behind")).to_contain_text("2 h")
             expect(page.get_by_role("row", name=f"{TOPIC} ").filter(has_text="2 h")).to_have_count(2)
             expect(page.locator(".card", has_text="Last rebalance")).to_contain_text("<b>app: joined the group")
