@@ -174,7 +174,9 @@ def test_stream_processor(terminal: Terminal, framework: str):
     terminal.save("job.py", *code_blocks(page, "python", heading))
     with terminal.serving():
         terminal.follow(page, "Create the topics")
-        with terminal.running(f"{activate}; SPARK_LOCAL_IP=127.0.0.1 python job.py"):
+        # Spark's download fails if the user's Maven repository has the POM of a dependency, but not its jar.
+        variables = 'SPARK_LOCAL_IP=127.0.0.1 SPARK_SUBMIT_OPTS="-Duser.home=$PWD/venv"'
+        with terminal.running(f"{activate}; {variables} python job.py"):
             [read] = code_blocks(page, "sh", "Read the output")
             assert terminal.run(read) == "HELLO\n"
             assert terminal.run("echo again | odradek produce words", read.replace("-n 1", "-n 2")) == "HELLO\nAGAIN\n"
