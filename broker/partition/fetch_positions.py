@@ -1,7 +1,7 @@
 """The offsets that clients fetch from, which the console shows beside a group's committed offsets.
 
-A Fetch request names no group, so it is attributed to a member by its client id and host. Connections that share both
-cannot be told apart, and their offsets count only if they agree.
+A Fetch request contains no group id, so it is matched to a member by its client id and host. If several connections
+match and have different fetch offsets, the member's fetch offset is unknown.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class FetchPositions:
     """The lowest and the latest fetch offset of each connection in each partition.
 
     Attributes:
-        max_bytes: The memory limit, beyond which new positions are ignored. Whatever raises it must call `prune`.
+        max_bytes: The memory limit, beyond which new positions are ignored. It is 0 unless `prune` runs periodically.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:

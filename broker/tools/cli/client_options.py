@@ -73,8 +73,10 @@ class _AddressCheckingClient(ClusterClient):
 
 def probe_advertised_address(broker: BrokerNode, cluster_id: str | None, config: ClientConfig) -> str | None:
     """Return why the cluster cannot be reached at a broker's advertised address, or None if it can."""
+    from odradek.config.listeners import format_local_address
+
     try:
-        with ClusterClient(f"[{broker.host}]:{broker.port}" if ":" in broker.host else str(broker), config) as client:
+        with ClusterClient(format_local_address(broker.host, broker.port), config) as client:
             return None if client.fetch_metadata([]).cluster_id == cluster_id else "another cluster responds there"
     except ClientError as error:
         return error.message

@@ -53,7 +53,7 @@ class HealthIssue(NamedTuple):
     node_id: int | None = None
     """The broker that has reported the problem, unless it is this one."""
     client_reason: str = ""
-    """What the member in `evidence` has reported (KIP-800)."""
+    """The reason field of the JoinGroup or LeaveGroup request that `evidence` describes (KIP-800)."""
     offers_skip: bool = False
     age_seconds: int = 0
     """The time since the check. A large broker runs its checks in the background."""

@@ -282,8 +282,8 @@ async def show_group(page: PageContext) -> PageRenderers:
     streams = None
     if detail.group.group_type == STREAMS_GROUP_TYPE:
         streams = await read_from(page, detail.coordinator, read_streams_group, page.name)
-    offsets = await _add_lag_seconds(page, detail, query)
     shown_page = await page.run_in_executor(lambda: _paginate_offsets(detail.offsets, query))
+    offsets = await _add_lag_seconds(page, detail, shown_page.rows)
     if fetched := await find_fetched_offsets(page, shown_page.rows):
         offsets = tuple(
             [row._replace(fetched_offset=fetched.get((row.topic, row.partition))) async for row in sliced(offsets)]
@@ -306,12 +306,14 @@ def _paginate_offsets(offsets: Sequence[OffsetRow], query: ListQuery) -> ResultP
     return paginate(offsets, query, KEEP_ORDER, lambda row: row.topic)
 
 
-async def _add_lag_seconds(page: PageContext, detail: GroupDetail, query: ListQuery) -> tuple[OffsetRow, ...]:
+async def _add_lag_seconds(
+    page: PageContext, detail: GroupDetail, shown_rows: Sequence[OffsetRow]
+) -> tuple[OffsetRow, ...]:
     """Ask the leaders for the ages of the next records of the rows on the page, and of those with the most lag."""
 
     def select_rows() -> list[OffsetRow]:
         largest = sorted_range(detail.offsets, lambda row: -(row.lag or 0), 0, MAX_TIMESTAMP_LOOKUPS)
-        candidates = dict.fromkeys((*_paginate_offsets(detail.offsets, query).rows, *largest))
+        candidates = dict.fromkeys((*shown_rows, *largest))
         return [row for row in candidates if (row.lag or 0) > 0 and row.committed_offset >= 0][:MAX_TIMESTAMP_LOOKUPS]
 
     if detail.group.group_type == SHARE_GROUP_TYPE or not (rows := await page.run_in_executor(select_rows)):

@@ -155,8 +155,6 @@ class ConsumptionReader:
                 consumption = self._build_consumption(group, topic, series, commits, partitions)
                 if not partitions or not self._is_expected_to_consume(consumption, commits):
                     continue
-                if owners is None and not all(each.is_start_known for each in partitions):
-                    owners = await self._hash_owners(group)
                 candidates = {}
                 async for each in sliced(() if consumption.is_share else partitions, self._time_slice):
                     index = each.partition
@@ -164,6 +162,8 @@ class ConsumptionReader:
                     age_s = ages.get((group_id, topic, str(index))) or 0
                     if age_s > BEHIND_SECONDS or (stall and self.now_ms - stall.since_ms >= MIN_OBSERVED_MS):
                         asks_peer = not each.is_start_known and self._components.partitions.find((topic, index)) is None
+                        if asks_peer and owners is None:
+                            owners = await self._hash_owners(group)
                         client_hash = owners.get((topic, index)) if asks_peer and owners else None
                         candidates[index] = _Candidate(Position(topic, index, each.offset, client_hash), stall, age_s)
                 yield consumption, candidates

@@ -67,8 +67,9 @@ def read_broker_summary(components: MonitoredComponents, user: HttpUser) -> Brok
     diagnosed_user, diagnosed = DIAGNOSED_ISSUES.get((user, ()))
     if diagnosed_user is user:
         issues += diagnosed
-    issues.sort(key=lambda issue: not issue.cause)
-    issues.sort(key=lambda issue: (issue.level is not HealthLevel.ERROR, _RANKS.get(issue.kind, len(_RANKS))))
+    issues.sort(
+        key=lambda issue: (issue.level is not HealthLevel.ERROR, _RANKS.get(issue.kind, len(_RANKS)), not issue.cause)
+    )
     return BrokerSummary(
         info=info,
         health=BrokerHealth(phase=components.lifecycle.current_phase, issues=tuple(issues)),

@@ -113,29 +113,31 @@ async def read_next_records(
     """
     found: list[int | None] = []
     deadline_s = loop_time_s() + SCAN_TIME_S
-    for topic, index, offset, client_hash in islice(
-        zip(topics, indexes, offsets, client_hashes, strict=False), MAX_LOOKUPS
-    ):
-        partition, next_offset = components.partitions.find((topic, index)), None
-        if partition is not None and client_hash is not None:
-            started = components.partitions.fetch_positions.find_lowest(partition, (client_hash,))
-            offset = max(offset, min(started, default=0))
-        offset = max(offset, 0 if partition is None else partition.log.log_start_offset)
-        if partition is not None and offset >= partition.log.log_end_offset:
-            next_offset = offset
-        elif partition is not None:
-            log = partition.log
-            with suppress(LogClosed, StorageFailure, CorruptRecord):  # fetches report these faults
-                start_offset = max(offset, log.local_log_start_offset)
-                lookup = log.plan_next_record_lookup(start_offset)
-                run = partial(read_from_disk, components, lookup.run, log.disk)
-                result = await unless_stalled(run, log.disk)
-                if log.is_search_valid(lookup):
-                    next_offset = result if start_offset == offset else _estimate_remote(log, offset, result)
-        found.append(next_offset)
+    for position in islice(map(Position, topics, indexes, offsets, client_hashes), MAX_LOOKUPS):
+        found.append(await _find_next_record(components, position))
         if loop_time_s() >= deadline_s:
             break
     return found
+
+
+async def _find_next_record(components: MonitoredComponents, position: Position) -> int | None:
+    partition = components.partitions.find((position.topic, position.partition))
+    if partition is None:
+        return None
+    log = partition.log
+    offset = max(position.offset, log.log_start_offset)
+    if position.client_hash is not None:
+        started = components.partitions.fetch_positions.find_lowest(partition, (position.client_hash,))
+        offset = max(offset, min(started, default=0))
+    if offset >= log.log_end_offset:
+        return offset
+    with suppress(LogClosed, StorageFailure, CorruptRecord):  # fetches report these faults
+        start_offset = max(offset, log.local_log_start_offset)
+        lookup = log.plan_next_record_lookup(start_offset)
+        result = await unless_stalled(partial(read_from_disk, components, lookup.run, log.disk), log.disk)
+        if log.is_search_valid(lookup):
+            return result if start_offset == offset else _estimate_remote(log, offset, result)
+    return None
 
 
 def _estimate_remote(log: PartitionLog, offset: int, next_local_offset: int) -> int | None:

@@ -1,4 +1,4 @@
-"""What the console states about consumers that are healthy, slow, blocked or crashing."""
+"""Stall detection and lag reporting for healthy, slow, blocked and crashing consumers."""
 
 from __future__ import annotations
 
