@@ -73,10 +73,16 @@ def remote_base_offsets(broker: BrokerProcess, topic: str, partition: int = 0) -
 
 
 def wait_until_remote_only(broker: BrokerProcess, topic: str, offset: int, partition: int = 0) -> None:
-    """Wait until no local segment holds an offset below `offset`."""
+    """Wait until no local segment holds an offset below `offset`, and the files of the deleted ones are unlinked."""
+    name = f"{topic}-{partition}"
     eventually(
         lambda: min(local_base_offsets(broker, topic, partition), default=-1) >= offset,
-        what=f"local deletion of {topic}-{partition} below offset {offset}",
+        what=f"local deletion of {name} below offset {offset}",
+    )
+    # A shutdown leaves renamed files for the next startup, and `odradek verify` reports them.
+    eventually(
+        lambda: not any(any(root.glob(f"{name}/*.deleted")) for root in broker.log_directories),
+        what=f"removal of the .deleted files of {name}",
     )
 
 
