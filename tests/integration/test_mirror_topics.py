@@ -130,6 +130,8 @@ def test_a_share_group_reads_a_chain_of_mirrors(source, broker_factory):
 def test_gaps_survive_a_move_and_tiering(source, broker_factory, tmp_path):
     directories = log_dirs.new_directories(tmp_path, 2)
     broker = broker_factory(SETTINGS | log_dirs.log_dirs(*directories) | tiered_properties(tmp_path / "store"))
+    with source.connect() as client:
+        admin.set_configs(client, "t", file_delete_delay_ms="0")  # the mirror topic follows the source's value
     mirror = copy(source, broker.bootstrap)
     with broker.connect() as client:
         for directory in directories:
