@@ -57,6 +57,7 @@ def run(line: str, stdin: str = "", *, succeeds: bool = True) -> str:
         ("topic create {new}a {new}b; topic rm {new}a {new}b no --if-exists --json", '["{new}a","{new}b"]'),
         ("topic create {new} -c retention.bytes=2GiB; topic describe {new}", "retention.bytes=2147483648"),
         ("topic create {new}; topic alter {new} -c retention.ms=7d; configs describe -t {new}", "ms=604800000 "),
+        ("topic create {new}.a {new}-a; topics --alter -t {new}.a -c retention.ms=1d --json", '["{new}.a"]'),
         ("topic create {new}; topic alter {new} -p 2 -c retention.ms=1w; topic describe {new}", "PartitionCount: 2"),
         (
             "topic create {new} -c flush.ms=1s; topic alter {new} --delete-config flush.ms;"
@@ -111,6 +112,9 @@ def test_short_form_works(broker: EmbeddedBroker, unique: str, lines: str, expec
         ("topic alter orders -c retention.bytes=7d", "GiB"),
         ("config --override log.retention.hours=90m", "whole number of hours"),
         ("topic purge __consumer_offsets --yes", "internal"),
+        ("topics --purge --topic order. --yes", "does not exist"),
+        ("topics --alter --topic .* --config retention.ms=7d", "does not exist"),
+        ("topics --alter --topic order. --delete-config retention.ms", "does not exist"),
         ("acl create", "`add`"),
         ("cluster info", "describe"),
         ("nodes", "cluster describe"),

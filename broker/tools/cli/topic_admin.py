@@ -115,7 +115,7 @@ def alter(client: ClusterClient, options: Namespace) -> None:
 
 
 def purge(client: ClusterClient, options: Namespace) -> None:
-    """Delete all records of the topics, if the user confirms."""
+    """Delete the records of the topics, except for scheduled ones that are not yet due, if the user confirms."""
     names = resolve_topics(client, options)
     cluster = client.fetch_metadata(names)
     if internal := [name for name in names if cluster.topics[name].is_internal]:

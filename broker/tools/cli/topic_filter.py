@@ -52,7 +52,8 @@ def resolve_topics(client: ClusterClient, options: Namespace) -> list[str]:
     names = filter_topics(client.fetch_metadata(), pattern, include_internal=not options.exclude_internal)
     if wanted:
         if (missing := wanted.difference(names)) and not options.if_exists:
-            raise CommandError(f"Topic '{min(missing)}' does not exist; for a regular expression, use --topic")
+            hint = "; for a regular expression, use --topic" if options.describe or options.delete else ""
+            raise CommandError(f"Topic '{min(missing)}' does not exist{hint}")
         return sorted(wanted - missing)
     if pattern and not names and not options.if_exists:
         raise CommandError(f"Topic '{pattern}' does not exist as expected")

@@ -50,7 +50,8 @@ def run(arguments: Sequence[str]) -> int:
     action = require_one_action(parser, options, *ACTIONS)
     if action not in ("list", "describe"):
         check_required(parser, options, "topic")
-    if action == "alter" and (options.replica_assignment or not (options.config or options.delete_config)):
+    changes_configs = bool(options.config or options.delete_config)
+    if action == "alter" and (options.replica_assignment or not changes_configs):
         check_required(parser, options, "partitions")
     check_allowed_options(parser, options, action, ALLOWED_ACTIONS_BY_OPTION)
     if action == "create":
@@ -58,6 +59,9 @@ def run(arguments: Sequence[str]) -> int:
     check_mutually_exclusive(parser, options, "topics-with-overrides", *PARTITION_FILTERS)
     if options.positional_names and action == "list":
         options.topic = ",".join(options.positional_names)
+    if not options.positional_names and (action == "purge" or (action == "alter" and changes_configs)):
+        # Both can delete records. A pattern would also match internal topics, and the dot in a name any character.
+        options.positional_names = [options.topic]
     with open_client(options) as client:
         if action == "list":
             names = filter_topics(client.fetch_metadata(), options.topic, include_internal=not options.exclude_internal)
@@ -76,9 +80,13 @@ def _build_parser() -> CommandParser:
     add("--describe", action="store_true", help="describe topics, including their partitions and configs")
     add("--create", action="store_true", help="create a topic")
     add("--alter", action="store_true", help="change configs, or increase the number of partitions")
-    add("--purge", action="store_true", help="delete all records of topics, after asking for confirmation")
+    add("--purge", action="store_true", help="delete the records of topics, after asking for confirmation")
     add("--delete", action="store_true", help="delete topics")
-    add("--topic", metavar="TOPIC", help="regular expression, unlike a positional TOPIC; a name with --create")
+    add(
+        "--topic",
+        metavar="TOPIC",
+        help="regular expression, unlike a positional TOPIC; a name with --create, --purge and config changes",
+    )
     add("--topic-id", metavar="ID", help="ID of the topic to describe")
     add("--partitions", type=int, metavar="N", help="number of partitions (default: the broker's num.partitions)")
     add(
