@@ -5,10 +5,11 @@ from __future__ import annotations
 import shlex
 import subprocess
 import sys
+from contextlib import closing
 from urllib.parse import quote
 
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer
 from playwright.sync_api import Page, expect
 
 from odradek.broker.security import acl
@@ -107,6 +108,26 @@ def test_markers_and_aborted_records_are_not_offered(unsecured_node: Deployment,
         submit(page, "Skip 2 records")
         page.goto(f"{unsecured_node.url}/groups/{name}/skip")
         expect(page.locator("#waiting tbody")).to_contain_text("Only transaction markers")
+
+
+def test_group_that_started_at_the_end_is_not_moved_to_older_records(unsecured_node: Deployment, page: Page) -> None:
+    name = "skip-latest"
+    url, waiting = f"{unsecured_node.url}/groups/{name}/skip?topic={name}", page.locator("#waiting .excerpt")
+    config = {"bootstrap.servers": unsecured_node.bootstrap, "group.id": name, "enable.partition.eof": True}
+    with unsecured_node.connect() as client:
+        client.create_topic(name, 2, **RETENTION)
+        for partition in range(2):
+            client.append(name, batches.from_values(*["old"] * 50), partition)
+        with closing(Consumer(config | {"enable.auto.commit": False})) as consumer:
+            consumer.subscribe([name])
+            assert {consumer.poll(60).partition() for _ in range(2)} == {0, 1}  # the end of each partition
+            client.append(name, batches.from_values("bad", "good"))
+            eventually(lambda: page.goto(url) and waiting.all_inner_texts() == ["bad"], timeout_s=60, interval_s=1)
+        submit(page, "Preview", partition="0", offset="49")
+        expect(page.get_by_role("alert")).to_contain_text("started after this record")
+        page.get_by_role("link", name="Choose offset 50 of partition 0").click()
+        submit(page, "Skip 1 record")
+        assert fetch_committed(client, name, name)[0] == 51
 
 
 def test_partitions_and_counted_records_are_bounded(unsecured_node: Deployment, page: Page) -> None:

@@ -68,6 +68,8 @@ class SkipPlan(NamedTuple):
     topic: TopicImage
     record: RecordRow
     committed: int | None
+    start_offset: int
+    """The first of the skipped offsets."""
     earlier_count: int
     """The number of uncommitted records before `record`, which are skipped too."""
     aborted_count: int | None
@@ -132,14 +134,22 @@ def _parse_committed(form: Form) -> int | None:
 async def _find_uncommitted(
     page: PageContext, group: Group, topic: str, partitions: range
 ) -> tuple[dict[int, range], dict[int, str]]:
-    """Return the stored offsets from each partition's commit to its end, and the errors of the other partitions."""
+    """Return the stored offsets from each partition's commit to its end, and the errors of the other partitions.
+
+    Without a commit, a range begins where the group's lag does: at its first fetch, or else at the oldest record.
+    """
+    positions = {
+        row.partition: row.end_offset - row.lag
+        async for row in sliced(group.rows)
+        if row.topic == topic and row.end_offset is not None and row.lag is not None
+    }
+    positions |= {tp.partition: offset or 0 async for tp, offset in sliced(group.offsets.items()) if tp.topic == topic}
     client = TopicClient(page.client, topic)
     errors: dict[int, str] = {}
     starts = await client.list_offsets(partitions, EARLIEST, errors)
     ends = await client.list_offsets(partitions, LATEST, errors)
     ranges = {
-        index: range(max(starts[index], group.offsets.get(TopicPartition(topic, index)) or 0), end)
-        async for index, end in sliced(ends.items())
+        index: range(max(starts[index], positions.get(index, 0)), end) async for index, end in sliced(ends.items())
     }
     return ranges, {index: f"Partition {index} cannot be read: {reason}." for index, reason in errors.items()}
 
@@ -188,16 +198,19 @@ async def _plan(page: PageContext, browser: RecordBrowser, form: Form, group: Gr
         raise FormError(str(error), "offset") from None
     if stored.batch.is_control:
         raise FormError("This offset is a transaction marker, which applications never receive.", "offset")
+    start_offset = ranges[partition].start
+    if offset < start_offset:
+        raise FormError(f"The group started after this record, at offset {start_offset:,}.", "offset")
     if offset not in ranges[partition]:
         raise FormError("Consumers cannot read this record yet.", "offset")
-    earlier = range(ranges[partition].start, offset)
+    earlier = range(start_offset, offset)
     found = await browser.list_first_records(
         topic_page, {partition: earlier}, limit=MAX_COUNTED_RECORDS, includes_aborted=True
     )
     rows = found[partition]
     if len(rows) == MAX_COUNTED_RECORDS or any(row.error for row in rows):
-        return SkipPlan(topic, stored.row, committed, len(earlier), aborted_count=None)
-    return SkipPlan(topic, stored.row, committed, len(rows), sum("aborted" in row.marks for row in rows))
+        return SkipPlan(topic, stored.row, committed, start_offset, len(earlier), aborted_count=None)
+    return SkipPlan(topic, stored.row, committed, start_offset, len(rows), sum("aborted" in row.marks for row in rows))
 
 
 async def _apply(page: PageContext, form: Form, group: Group, plan: SkipPlan) -> HttpResponse:
