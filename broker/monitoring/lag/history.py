@@ -44,18 +44,17 @@ MAX_SERIES = 10_000
 """Limit on the (group, topic) pairs. Active groups take priority."""
 SERIES_BYTES = 4096
 MAX_PARTITIONS = 100_000
-"""Limit on the committed offsets in a sample."""
+"""Limit on the consumed partitions in a sample."""
 
 _Position = tuple[int, int, int | None]
 """A partition's index, committed offset and lag."""
 
 
 class LagSample(NamedTuple):
-    """A group's lag in records, and the sum of its committed offsets, which is constant while it makes no progress."""
+    """A group's lag in offsets at a point in time."""
 
     time_ms: int
     lag: int
-    committed: int
 
 
 class Stall:
@@ -105,19 +104,26 @@ class TopicLagHistory:
     """
 
     def __init__(self) -> None:
-        # Floats, because clients can commit offsets whose sum exceeds 64 bits.
-        self.lags = array("d")
-        self.committed = array("d")
+        self.lags = array("d")  # floats, because a sum of offsets can exceed 64 bits
         self.stalled: dict[int, Stall] = {}
         self.initial_offsets: dict[int, int] = {}
         self.ambiguous_clients: dict[int, int] = {}
         self.moved_ms: int | None = None
         self._offset_sum = 0
+        self._unknown_start_count = 0
 
     def get_stall(self, index: int, offset: int) -> Stall | None:
         """Return the stall of a partition, unless its committed `offset` has moved since the last sample."""
         stall = self.stalled.get(index)
         return stall if stall is not None and stall.offset == offset else None
+
+    def apply_initial_offsets(self, uncommitted: Iterable[_Position]) -> list[_Position]:
+        """Return the positions without the offsets that precede the members' first fetch."""
+        positions = []
+        for index, offset, lag in uncommitted:
+            omitted_count = max(min(self.initial_offsets.get(index, 0) - offset, lag or 0), 0)
+            positions.append((index, offset + omitted_count, lag and lag - omitted_count))
+        return positions
 
     def add_sample(
         self, committed: Sequence[_Position], uncommitted: Sequence[_Position], now_ms: int, *, expects_commits: bool
@@ -137,9 +143,14 @@ class TopicLagHistory:
         if self.lags and offset_sum != self._offset_sum:
             self.moved_ms = now_ms
         self.stalled, self._offset_sum = stalled, offset_sum
+        # Until its start is known, a partition's lag counts from the oldest record. The earlier samples are then
+        # discarded, because the exact lag would look like progress.
+        unknown_start_count = sum(1 for index, _, lag in uncommitted if lag and index not in self.initial_offsets)
+        if unknown_start_count < self._unknown_start_count:
+            del self.lags[:]
+        self._unknown_start_count = unknown_start_count
         self.lags.append(sum(max(lag or 0, 0) for _, _, lag in chain(committed, uncommitted)))
-        self.committed.append(offset_sum + sum(offset for _, offset, _ in uncommitted))
-        del self.lags[:-MAX_SAMPLES], self.committed[:-MAX_SAMPLES]
+        del self.lags[:-MAX_SAMPLES]
 
 
 class _GroupHistory:
@@ -205,10 +216,8 @@ class EndOffsets:
         for index in range(len(image.partitions)):
             if index not in commits:
                 start_offset, end_offset = self.find_start_offset(topic, index), self._find(topic, index)
-                if series is not None:
-                    start_offset = max(start_offset, min(series.initial_offsets.get(index, 0), end_offset or 0))
                 positions.append((index, start_offset, None if end_offset is None else end_offset - start_offset))
-        return positions
+        return positions if series is None else series.apply_initial_offsets(positions)
 
     def find_start_offset(self, topic: str, index: int) -> int:
         """Return the log start offset of a partition, or 0 if it is unknown."""
@@ -242,7 +251,7 @@ class LagHistory:
         max_bytes: Lowers MAX_SERIES for a small broker.
 
     Attributes:
-        partition_count: The number of committed offsets in the latest sample.
+        partition_count: The number of consumed partitions in the latest sample.
         not_ready_since_ms: For each streams group in the state NotReady, the time of the first sample in that state.
     """
 
@@ -274,9 +283,9 @@ class LagHistory:
     def samples(self, group_id: str, is_visible: Callable[[str], bool] = bool) -> list[LagSample]:
         """Return a group's samples, oldest first, summed over the topics for which `is_visible` returns true."""
         series = [history for topic, history in self.topics(group_id).items() if is_visible(topic)]
-        lags, committed = _add_up(each.lags for each in series), _add_up(each.committed for each in series)
+        lags = _add_up(each.lags for each in series)
         times_ms = self._groups[group_id].times_ms[-len(lags) :] if lags else ()
-        return list(map(LagSample, times_ms, lags, committed))
+        return list(map(LagSample, times_ms, lags))
 
     async def take_sample(self, coordinator: GroupCoordinator, image: MetadataImage) -> None:
         """Add a sample for each group of `coordinator` that consumes a topic, and drop the history of all others."""
@@ -318,6 +327,7 @@ class LagHistory:
                     if uncommitted and group.members:
                         joined_ms = next((event.time_ms for event in rebalance_log.get(group_id)), 0)
                         await self._update_initial_offsets(series, topic, uncommitted, client_hashes(), joined_ms)
+                        uncommitted = series.apply_initial_offsets(uncommitted)
                     positions = shares.get(topic) or end_offsets.compute_lags(topic, commits)
                     expects_commits = topic in subscribed and not group_id.startswith(CONSOLE_CONSUMER_PREFIX)
                     series.add_sample(positions, uncommitted, now_ms, expects_commits=expects_commits)

@@ -267,7 +267,7 @@ def merge_group_ranges(ranges: Sequence[GroupDetail | None]) -> GroupDetail | No
         return None
     parts = list(filter(None, ranges))
     offsets, lag = tuple(chain(*(part.offsets for part in parts))), sum(part.group.lag for part in parts)
-    current = LagSample(last.lag_history[-1].time_ms, lag, sum(part.lag_history[-1].committed for part in parts))
+    current = LagSample(last.lag_history[-1].time_ms, lag)
     uncommitted_lag = sum(part.group.uncommitted_lag for part in parts)
     return last._replace(
         group=last.group._replace(partition_count=len(offsets), lag=lag, uncommitted_lag=uncommitted_lag),
@@ -316,8 +316,7 @@ async def _read_group(
         offsets = [_add_stall(row, history.get(row.topic), now_ms) async for row in sliced(offsets)]
     bounds = [row.lag for row in offsets if row.committed_offset == NO_OFFSET]
     totals = _build_group_row(group, [row.lag for row in offsets], bounds)
-    positions = (row.committed_offset if row.end_offset is None else row.end_offset - (row.lag or 0) for row in offsets)
-    current = LagSample(components.clock.now_ms(), totals.lag, sum(positions))
+    current = LagSample(components.clock.now_ms(), totals.lag)
     return GroupDetail(
         group=totals,
         protocol=_get_assignor(group),

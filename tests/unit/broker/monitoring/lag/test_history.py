@@ -33,8 +33,8 @@ async def test_samples_sum_the_visible_topics(harness: StatusHarness) -> None:
     await commit_and_sample(harness, t=2)
     await commit_and_sample(harness, t=4, secret=1)
     lag_history = harness.context.lag_history
-    assert lag_history.samples("g") == [LagSample(NOW_MS, 8, 2), LagSample(NOW_MS + 1_000, 15, 5)]
-    assert lag_history.samples("g", "secret".__eq__) == [LagSample(NOW_MS + 1_000, 9, 1)]
+    assert lag_history.samples("g") == [LagSample(NOW_MS, 8), LagSample(NOW_MS + 1_000, 15)]
+    assert lag_history.samples("g", "secret".__eq__) == [LagSample(NOW_MS + 1_000, 9)]
     assert lag_history.samples("g", lambda topic: False) == lag_history.samples("unknown") == []
 
 

@@ -138,6 +138,18 @@ async def test_consumer_that_starts_at_the_end_must_commit_only_new_records(
     assert [issue.kind for issue in await app.run(400, live=[1])] == expected
 
 
+@pytest.mark.parametrize("seconds_before_start", [0, 20])
+@pytest.mark.parametrize("is_fetch_seen", [True, False])
+async def test_history_of_a_consumer_that_starts_at_the_end_has_no_lag(
+    tmp_path: Path, seconds_before_start: int, is_fetch_seen: bool
+) -> None:
+    app = Application(tmp_path, ALL)
+    await app.run(seconds_before_start, live=())
+    app.fetch(1_000) if is_fetch_seen else app.catch_up()
+    await app.run(20, live=())
+    assert [sample.lag for sample in app.harness.context.lag_history.samples("g")] == [0, 0]
+
+
 @pytest.mark.parametrize("connection_id", [1, 2], ids=["prefetch", "another client with the same id"])
 async def test_fetch_at_the_end_does_not_hide_a_blocked_consumer(tmp_path: Path, connection_id: int) -> None:
     app = Application(tmp_path, ALL)

@@ -142,7 +142,7 @@ async def test_classic_group_detail(harness: StatusHarness) -> None:
             OffsetRow("t", 1, 0, 0, 0, 0.0, 0, "app", client_hash),
         ),
     )
-    assert detail.lag_history == (LagSample(NOW_MS, 6, 4),)
+    assert detail.lag_history == (LagSample(NOW_MS, 6),)
 
 
 @pytest.mark.parametrize(
