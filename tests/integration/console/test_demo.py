@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -75,6 +76,7 @@ def test_stuck_group_is_fixed_in_the_console_and_the_shop_survives_crash_and_res
     expect(page.locator("#chosen")).to_contain_text("forty-five")
     page.get_by_role("button", name="Skip 1 record").click()
     expect(page.locator("#undo")).to_contain_text(f"orders:{partition} --to-offset {offset}")
+    undo_command = page.locator("#undo code").inner_text()
     call(f"{control}/groups/billing/offsets?caught_up_on=orders")
     assert "order-1042" not in list_shipped()
     follow("View the skipped record")
@@ -98,6 +100,9 @@ def test_stuck_group_is_fixed_in_the_console_and_the_shop_survives_crash_and_res
     search("amount=45")
     expect(rows).to_have_count(1)
     expect(rows).to_contain_text("order-1042")
+
+    subprocess.run([sys.executable, "-m", *shlex.split(undo_command)], check=True, timeout=TIMEOUT_S)
+    eventually(lambda: log.read_text().count(f"partition {partition}, offset {offset};") == 2, timeout_s=TIMEOUT_S)
 
     call(f"{control}/crash", b"")
     call(f"{control}/start", b"")

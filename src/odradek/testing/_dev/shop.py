@@ -112,6 +112,7 @@ class Shop:
                     break
                 payments.append(Record(self._encode(payment), key=order.key))
                 commits[tp] = order.offset + 1
+                self._logged_offsets.pop(tp, None)  # a reset to the same invalid order is logged again
         self._helper.produce("payments", payments, now_ms)
         latest = fetch_committed_offsets(self._client, "billing")  # do not undo a reset that has happened meanwhile
         if commits := {tp: offset for tp, offset in commits.items() if latest.get(tp) == committed.get(tp)}:
