@@ -10,6 +10,7 @@ import fcntl
 import os
 import random
 import re
+import shutil
 import signal
 import time
 from collections import defaultdict
@@ -195,10 +196,13 @@ class PowerCutWorkload(BrokerWorkload):
 
     def _recover(self) -> None:
         """Restart the broker, and assert that it has every record that was acknowledged or read."""
-        history = load_history((self._directory / "journals").iterdir())
+        # Parse the journals later. On a busy machine, that would extend the outage beyond Java's max.block.ms.
+        journals = shutil.copytree(self._directory / "journals", self._directory / "at-cut", dirs_exist_ok=True)
         self._broker.start(timeout_s=TIMEOUT_S)
         self.stats["restored bytes"] += sum(map(int, re.findall(r"restored_bytes=(\d+)", self._broker.log_text())))
-        history.logs = read_to_the_end(self._bootstrap, self._partitions, is_committed=False)
+        logs = read_to_the_end(self._bootstrap, self._partitions, is_committed=False)
+        history = load_history(journals.iterdir())
+        history.logs = logs
         lost = list(check_lost_writes(HistoryIndex(history)))
         assert not lost, f"{len(lost)} anomalies: " + "; ".join(map(str, lost[:20]))
         self._check_appended_records()
