@@ -444,8 +444,7 @@ class ClassicGroupManager:
             respond(build_join_result(group, member))
             return CoordinatorResult(None)
         group.update_member(member, request, respond)
-        reason = "rejoined the group" if has_same_metadata else "rejoined with a different subscription"
-        return self._rebalancer.prepare_rebalance_or_complete_join(group, reason, member, request.reason)
+        return self._rebalancer.prepare_rebalance_or_complete_join(group, "rejoined the group", member, request.reason)
 
     # -- static member replacement --
 
