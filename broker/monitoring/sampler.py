@@ -15,6 +15,7 @@ from odradek.broker.metadata.topic_names import BROKER_STATE_TOPICS
 from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.partition.topic_stats import BrokerTopicStats
 from odradek.broker.runtime.instruments import BrokerStats
+from odradek.broker.runtime.request_errors import ROUTINE_ERRORS
 from odradek.broker.runtime.slicing import sliced
 
 SAMPLE_INTERVAL_MS = 5_000
@@ -45,7 +46,7 @@ class TrafficSample(NamedTuple):
     bytes_out: float
     requests: float
     errors: float
-    """Error codes returned to clients per second, plus the rate in `failures`."""
+    """Error codes returned to clients per second, except for ROUTINE_ERRORS, plus the rate in `failures`."""
     failures: float
     """Requests per second that were malformed or failed unexpectedly."""
     stall_count: int
@@ -155,10 +156,11 @@ class TrafficSampler:
     def _read_totals(self) -> _CumulativeCounts:
         all_api_stats = tuple(self._stats.requests.values())
         failures = sum(api_stats.failed_count + api_stats.malformed_count for api_stats in all_api_stats)
+        error_counts = (entry for api_stats in all_api_stats for entry in api_stats.errors.items())
         loop_lag = self._loop_monitor.lag
         return _CumulativeCounts(
             sum(api_stats.latency.count for api_stats in all_api_stats),
-            sum(sum(api_stats.errors.values()) for api_stats in all_api_stats) + failures,
+            sum(count for code, count in error_counts if code not in ROUTINE_ERRORS) + failures,
             failures,
             sum(loop_lag.counts[loop_lag.bounds.index(STALL_THRESHOLD_SECONDS) + 1 :]),
         )

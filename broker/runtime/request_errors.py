@@ -18,6 +18,7 @@ ROUTINE_ERRORS = frozenset(
         ErrorCode.CONCURRENT_TRANSACTIONS,
         ErrorCode.ELECTION_NOT_NEEDED,
         ErrorCode.FETCH_SESSION_ID_NOT_FOUND,
+        ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR,
         ErrorCode.MEMBER_ID_REQUIRED,
         ErrorCode.REBALANCE_IN_PROGRESS,
         ErrorCode.UNSTABLE_OFFSET_COMMIT,

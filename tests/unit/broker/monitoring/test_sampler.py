@@ -10,6 +10,7 @@ from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.monitoring.sampler import MAX_SAMPLES, TopicRates, TrafficSampler
 from odradek.broker.partition.topic_stats import BrokerTopicStats
 from odradek.broker.runtime.instruments import BrokerStats, TopicStats
+from odradek.protocol.errors import ErrorCode
 
 
 class SamplerHarness:
@@ -72,7 +73,7 @@ async def test_requests_and_failures_of_all_apis_are_counted(harness: SamplerHar
             harness.stats.for_api(api).latency.observe(0.001)
     harness.stats.for_api("produce").failed_count = 4
     harness.stats.for_api("fetch").malformed_count = 1
-    harness.stats.for_api("fetch").count_errors([1, 1, 3, 3, 3])
+    harness.stats.for_api("fetch").count_errors([1, 1, 3, 3, 3, ErrorCode.FETCH_SESSION_ID_NOT_FOUND])
     await harness.take_sample(5)
     await harness.take_sample(5)
     assert [(stats.requests, stats.errors, stats.failures) for stats in harness.sampler.history] == [
