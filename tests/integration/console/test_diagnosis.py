@@ -251,7 +251,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
         "app-new has committed no progress in app-news-0",
         "app-stopped has committed no progress in app-orders-0...a lag of 9",
         "app-queue has not moved its start offset in app-queue-0...a lag of 9",
-        "app-slow is...behind in app-clicks, with a lag of 18",
+        "app-slow is at least...behind in app-clicks, with a lag of 18",
     ]
     if not deployment.is_secured:  # in a cluster, a transaction hangs only after transaction.max.timeout.ms
         expected += [hanging_text, "app-hidden-topic has committed no progress in secret"]

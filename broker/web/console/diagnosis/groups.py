@@ -204,7 +204,8 @@ def _check_age(consumption: Consumption, now_ms: int) -> Finding | None:
     if not age_s or not (trend := _describe_trend(consumption, now_ms)):
         return None
     predicate = (
-        f"is {format_duration(age_s)} behind in {consumption.topic}, with {_describe_lag(consumption.partitions)}"
+        f"is at least {format_duration(age_s)} behind in {consumption.topic}, "
+        f"with {_describe_lag(consumption.partitions)}"
     )
     return consumption.report(Problem.GROUP_BEHIND, predicate, Explanation(evidence=trend))
 

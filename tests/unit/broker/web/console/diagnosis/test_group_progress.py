@@ -241,6 +241,12 @@ async def test_member_that_crashes_between_two_samples_is_listed_for_an_hour(tmp
     assert await app.run(3_600, live=()) == [] and "g" not in app.log.awaited_group_ids
 
 
+async def test_lag_of_a_group_without_members_or_commits_is_unknown(tmp_path: Path) -> None:
+    app = Application(tmp_path)
+    page = (await app.harness.pages.handle(HttpRequest("/groups/g", "", "text/html"))).body.decode()
+    assert "no known partitions" in page and 'id="lag-chart"' not in page
+
+
 async def test_reason_of_a_client_needs_access_to_everything(tmp_path: Path) -> None:
     app = Application(tmp_path, ALL)
     app.leave("secret")
