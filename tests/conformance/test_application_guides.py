@@ -178,5 +178,5 @@ def test_stream_processor(terminal: Terminal, framework: str):
         variables = 'SPARK_LOCAL_IP=127.0.0.1 SPARK_SUBMIT_OPTS="-Duser.home=$PWD/venv"'
         with terminal.running(f"{activate}; {variables} python job.py"):
             [read] = code_blocks(page, "sh", "Read the output")
-            assert terminal.run(read) == "HELLO\n"
+            assert terminal.run(read, timeout_s=DOWNLOAD_TIMEOUT_S) == "HELLO\n"  # Spark first downloads its connector
             assert terminal.run("echo again | odradek produce words", read.replace("-n 1", "-n 2")) == "HELLO\nAGAIN\n"
