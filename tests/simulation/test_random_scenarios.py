@@ -46,6 +46,7 @@ def test_fixed_seeds(start: int) -> None:
 
 
 @pytest.mark.external
+@pytest.mark.timeout(sized(1, full=5) * REAL_TIMEOUT_S + 120)
 def test_short_seeds() -> None:
     find_program("initdb")
     run_simulator("--focus=all", "--seed=0", f"--count={len(FOCUSES) * sized(1, full=5)}")
