@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -80,14 +79,10 @@ class Bank:
             worker.result()
 
     def wait_for_progress(self) -> None:
-        """Wait for 40 more transfers. The timeout applies to each, because their rate depends on the machine's load."""
-
-        def is_booked(goal: int) -> bool:
-            return self.acknowledged["bank"] >= goal or any(each.done() for each in self._workers)
-
-        start = self.acknowledged["bank"]
-        for goal in range(start + 1, start + 41):
-            eventually(partial(is_booked, goal), timeout_s=60)
+        goal = self.acknowledged["bank"] + 40
+        eventually(
+            lambda: self.acknowledged["bank"] >= goal or any(each.done() for each in self._workers), timeout_s=60
+        )
 
     def _repeat(self, step: Callable[[RawClient, int], None]) -> None:
         with self._broker.connect() as client:
@@ -169,7 +164,7 @@ def check_books(broker: BrokerProcess, acknowledged: Counter[str]) -> None:
 
 
 @pytest.mark.jvm
-@pytest.mark.timeout(sized(900, full=3600))
+@pytest.mark.timeout(900)
 def test_each_backup_has_a_balanced_ledger(broker_factory: BrokerFactory, tmp_path: Path, rng: random.Random) -> None:
     broker = broker_factory(FREQUENT_MAINTENANCE | log_dirs.log_dirs(*log_dirs.new_directories(tmp_path, 2)))
     bank, backups, retained_count = Bank(broker, rng), {}, 0
