@@ -196,7 +196,7 @@ class PowerCutWorkload(BrokerWorkload):
 
     def _recover(self) -> None:
         """Restart the broker, and assert that it has every record that was acknowledged or read."""
-        # Parse the journals later. On a busy machine, that would extend the outage beyond Java's max.block.ms.
+        # On a busy machine, parsing the journals now would extend the outage beyond Java's max.block.ms.
         journals = shutil.copytree(self._directory / "journals", self._directory / "at-cut", dirs_exist_ok=True)
         self._broker.start(timeout_s=TIMEOUT_S)
         self.stats["restored bytes"] += sum(map(int, re.findall(r"restored_bytes=(\d+)", self._broker.log_text())))
