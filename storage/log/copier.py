@@ -42,6 +42,8 @@ BATCHES_PER_CHUNK = 128
 """Batches per append, about 200 µs of interpreter time. Other threads can run between chunks."""
 FLUSH_INTERVAL_BYTES = 8 * 1024 * 1024
 """Bytes between flushes of the future log. Bounds dirty pages and recovery work after a restart."""
+MAX_REMAINING_SEGMENTS = 4
+"""The most segments that a nearly complete copy has left. Each one takes a step, however small it is."""
 
 
 def _find_divergence_offset(source: LogState, future: LogState) -> int:
@@ -274,16 +276,20 @@ class LogCopier:
         )
 
     def is_nearly_caught_up(self, max_bytes: int) -> bool:
-        """Return whether at most `max_bytes` remain, so that appends can be paused to finish the copy.
+        """Return whether so little remains that appends can be paused to finish the copy.
 
         Args:
             max_bytes: The most data that may be copied while appends are paused.
 
         Returns:
-            True if the copy has caught up, or if the remainder fits and no truncation is pending.
+            True if the copy has caught up, or if at most `max_bytes` in a few segments remain and no truncation is
+            pending.
         """
         return self.is_caught_up or (
-            self._is_divergence_checked and self._truncation_offset is None and self.remaining_bytes <= max_bytes
+            self._is_divergence_checked
+            and self._truncation_offset is None
+            and len(self._source.segments.from_offset(self.future_log.log_end_offset)) <= MAX_REMAINING_SEGMENTS
+            and self.remaining_bytes <= max_bytes
         )
 
     @property

@@ -144,7 +144,7 @@ class FutureLogSwapper:
         """Copy and flush a bounded number of times, until the remaining lag is small."""
         for _ in range(MAX_CATCH_UP_FLUSHES):
             await self._step_runner.run(move, chunk_bytes, should_flush=True)
-            if move.is_stopped or move.remaining_bytes <= CATCH_UP_THRESHOLD_BYTES:
+            if move.is_stopped or move.copier.is_nearly_caught_up(CATCH_UP_THRESHOLD_BYTES):
                 return
 
     async def _copy_remaining(self, move: LogDirMove, chunk_bytes: int) -> None:

@@ -16,6 +16,7 @@ from odradek.broker.background.moves.worker import worker_index
 from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
+from odradek.storage.log.copier import MAX_REMAINING_SEGMENTS
 from odradek.storage.types import TopicPartition
 from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.log_dir_moves import (
@@ -99,6 +100,22 @@ async def test_appends_continue_during_copy(harness: LogDirMoveHarness, paths: l
             harness.executors.is_blocked = lambda pool: False
     assert partition.log.log_end_offset == appended > 55
     assert len(read_log_bytes(partition)) == partition.log.size_bytes
+
+
+async def test_many_small_segments_are_copied_before_the_swap(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    partition = harness.create("t", paths[0], batches=0)
+    for _ in range(40):
+        harness.append(partition)
+        partition.log.roll()
+    before = read_log_bytes(partition)
+    harness.moves.reconfigure(CONFIG._replace(chunk_bytes=len(before)))
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.run_until(lambda: partition.admission.is_replacing_log)
+    (move,) = harness.moves.active_moves()
+    assert move.offset_lag <= MAX_REMAINING_SEGMENTS  # each segment has one record
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    assert (harness.log_dir_name(partition), read_log_bytes(partition)) == ("b", before)
 
 
 async def test_append_paused_by_swap_goes_to_new_directory(harness: LogDirMoveHarness, paths: list[Path]) -> None:
