@@ -101,6 +101,7 @@ class TopicLagHistory:
         ambiguous_clients: By partition, the sum of the members' hashes if their connections have disagreed about that
             offset. The connection that remains after others close may not be the member's.
         moved_ms: The time of the last sample in which a committed offset had changed, or None if none has.
+        has_discarded_samples: Whether the lag before the first sample is unknown, rather than zero.
     """
 
     def __init__(self) -> None:
@@ -109,6 +110,7 @@ class TopicLagHistory:
         self.initial_offsets: dict[int, int] = {}
         self.ambiguous_clients: dict[int, int] = {}
         self.moved_ms: int | None = None
+        self.has_discarded_samples = False
         self._offset_sum = 0
         self._unknown_start_count = 0
 
@@ -148,6 +150,7 @@ class TopicLagHistory:
         unknown_start_count = sum(1 for index, _, lag in uncommitted if lag and index not in self.initial_offsets)
         if unknown_start_count < self._unknown_start_count:
             del self.lags[:]
+            self.has_discarded_samples = True
         self._unknown_start_count = unknown_start_count
         self.lags.append(sum(max(lag or 0, 0) for _, _, lag in chain(committed, uncommitted)))
         del self.lags[:-MAX_SAMPLES]
@@ -283,7 +286,8 @@ class LagHistory:
     def samples(self, group_id: str, is_visible: Callable[[str], bool] = bool) -> list[LagSample]:
         """Return a group's samples, oldest first, summed over the topics for which `is_visible` returns true."""
         series = [history for topic, history in self.topics(group_id).items() if is_visible(topic)]
-        lags = _add_up(each.lags for each in series)
+        known_count = min((len(each.lags) for each in series if each.has_discarded_samples), default=MAX_SAMPLES)
+        lags = _add_up(each.lags[-known_count:] for each in series)
         times_ms = self._groups[group_id].times_ms[-len(lags) :] if lags else ()
         return list(map(LagSample, times_ms, lags))
 

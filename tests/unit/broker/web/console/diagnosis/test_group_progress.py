@@ -150,6 +150,16 @@ async def test_history_of_a_consumer_that_starts_at_the_end_has_no_lag(
     assert [sample.lag for sample in app.harness.context.lag_history.samples("g")] == [0, 0]
 
 
+async def test_history_of_a_group_begins_when_the_lag_of_every_topic_is_known(tmp_path: Path) -> None:
+    app = Application(tmp_path, ALL)
+    app.harness.host.create("other").append(build_batch([(None, b"x")] * 10, timestamp=0))
+    app.harness.groups.committed["g"]["other"] = {0: CommittedOffset(3, -1, "", 0)}
+    await app.run(20, live=())
+    app.fetch(900)
+    await app.run(10, live=())
+    assert [sample.lag for sample in app.harness.context.lag_history.samples("g")] == [len(ALL) * 100 + 7]
+
+
 @pytest.mark.parametrize("connection_id", [1, 2], ids=["prefetch", "another client with the same id"])
 async def test_fetch_at_the_end_does_not_hide_a_blocked_consumer(tmp_path: Path, connection_id: int) -> None:
     app = Application(tmp_path, ALL)
