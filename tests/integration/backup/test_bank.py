@@ -101,7 +101,7 @@ class Bank:
     def _move(self, client: RawClient, number: int) -> None:
         topic, directory = ("ledger", "balances", "transfers")[number % 3], self._broker.log_directories[number % 2]
         assert log_dirs.move(client, directory, topic) == 0
-        log_dirs.wait_until_only_in(client, directory, topic)
+        log_dirs.wait_until_only_in(client, directory, topic, timeout_s=300)  # up to a thousand segments
 
     def _churn(self, client: RawClient, number: int) -> None:
         client.create_topic(f"scratch-{number % 2}", 3)
