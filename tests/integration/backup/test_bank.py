@@ -101,7 +101,7 @@ class Bank:
     def _move(self, client: RawClient, number: int) -> None:
         topic, directory = ("ledger", "balances", "transfers")[number % 3], self._broker.log_directories[number % 2]
         assert log_dirs.move(client, directory, topic) == 0
-        log_dirs.wait_until_only_in(client, directory, topic, timeout_s=300)  # up to a thousand segments
+        log_dirs.wait_until_only_in(client, directory, topic, timeout_s=300)  # hundreds of segments
 
     def _churn(self, client: RawClient, number: int) -> None:
         client.create_topic(f"scratch-{number % 2}", 3)
@@ -165,11 +165,15 @@ def check_books(broker: BrokerProcess, acknowledged: Counter[str]) -> None:
 
 @pytest.mark.jvm
 @pytest.mark.timeout(900)
-def test_each_backup_has_a_balanced_ledger(broker_factory: BrokerFactory, tmp_path: Path, rng: random.Random) -> None:
+@pytest.mark.parametrize("run", range(sized(1, full=4)))
+def test_each_backup_has_a_balanced_ledger(
+    broker_factory: BrokerFactory, tmp_path: Path, rng: random.Random, run: int
+) -> None:
+    """Each run starts with empty logs, because segments accumulate with time and make every backup take longer."""
     broker = broker_factory(FREQUENT_MAINTENANCE | log_dirs.log_dirs(*log_dirs.new_directories(tmp_path, 2)))
     bank, backups, retained_count = Bank(broker, rng), {}, 0
     with bank.run():
-        for number in range(sized(5, full=20)):
+        for number in range(5):
             bank.wait_for_progress()
             backups[path := tmp_path / f"{number}.tar"] = bank.acknowledged.copy()
             with pause_backup(broker) as backup:
