@@ -288,7 +288,7 @@ class LogCopier:
         return self.is_caught_up or (
             self._is_divergence_checked
             and self._truncation_offset is None
-            and len(self._source.segments.from_offset(self.future_log.log_end_offset)) <= MAX_REMAINING_SEGMENTS
+            and self.remaining_segment_count <= MAX_REMAINING_SEGMENTS
             and self.remaining_bytes <= max_bytes
         )
 
@@ -296,6 +296,11 @@ class LogCopier:
     def lag(self) -> int:
         """The number of offsets by which the future log trails the source."""
         return max(self._source.offsets.log_end_offset - self._future_state.offsets.log_end_offset, 0)
+
+    @property
+    def remaining_segment_count(self) -> int:
+        """The number of source segments from the copy position onwards, including the active segment."""
+        return len(self._source.segments.from_offset(self._future_state.offsets.log_end_offset))
 
     @property
     def remaining_bytes(self) -> int:

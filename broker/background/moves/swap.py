@@ -143,8 +143,12 @@ class FutureLogSwapper:
     async def _catch_up(self, move: LogDirMove, chunk_bytes: int) -> None:
         """Copy and flush a bounded number of times, until the remaining lag is small."""
         for _ in range(MAX_CATCH_UP_FLUSHES):
-            await self._step_runner.run(move, chunk_bytes, should_flush=True)
-            if move.is_stopped or move.copier.is_nearly_caught_up(CATCH_UP_THRESHOLD_BYTES):
+            # A step copies from one segment only, and the log can roll many times during a long flush.
+            for later_steps in reversed(range(move.copier.remaining_segment_count)):
+                await self._step_runner.run(move, chunk_bytes, should_flush=not later_steps)
+                if move.is_stopped:
+                    return
+            if move.copier.is_nearly_caught_up(CATCH_UP_THRESHOLD_BYTES):
                 return
 
     async def _copy_remaining(self, move: LogDirMove, chunk_bytes: int) -> None:

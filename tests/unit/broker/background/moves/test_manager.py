@@ -102,17 +102,27 @@ async def test_appends_continue_during_copy(harness: LogDirMoveHarness, paths: l
     assert len(read_log_bytes(partition)) == partition.log.size_bytes
 
 
-async def test_many_small_segments_are_copied_before_the_swap(harness: LogDirMoveHarness, paths: list[Path]) -> None:
-    partition = harness.create("t", paths[0], batches=0)
+@pytest.mark.parametrize("rolls_during_flush", [False, True])
+async def test_many_small_segments_are_copied_before_appends_pause(
+    harness: LogDirMoveHarness, paths: list[Path], rolls_during_flush: bool
+) -> None:
+    partition = harness.create("t", paths[0], batches=1)
+    partition.log.roll()
+    harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1 << 20))
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    move = harness.get_move(partition)
+    # The first step after the copy has caught up is the flush that precedes the pause.
+    harness.executors.is_blocked = lambda pool: pool.is_move and move.copier.is_caught_up == rolls_during_flush
+    await harness.moves.start()
+    await harness.run_until(lambda: harness.executors.waiting)
+    assert partition.admission.has_append_capacity
     for _ in range(40):
         harness.append(partition)
         partition.log.roll()
     before = read_log_bytes(partition)
-    harness.moves.reconfigure(CONFIG._replace(chunk_bytes=len(before)))
-    await harness.moves.start()
-    await harness.moves.alter(partition.tp, str(paths[1]))
+    harness.executors.is_blocked = lambda pool: False
+    harness.executors.release()
     await harness.run_until(lambda: partition.admission.is_replacing_log)
-    (move,) = harness.moves.active_moves()
     assert move.offset_lag <= MAX_REMAINING_SEGMENTS  # each segment has one record
     await harness.run_until(lambda: not harness.moves.active_moves())
     assert (harness.log_dir_name(partition), read_log_bytes(partition)) == ("b", before)
