@@ -351,6 +351,7 @@ def test_restore_survives_repeated_power_failures(lost: BrokerProcess):
 
 
 @pytest.mark.full
+@pytest.mark.timeout(900)  # runs the rebuild and the verifier once for each file operation
 def test_a_catalog_rebuild_survives_repeated_power_failures(stopped: BrokerProcess):
     for crash_at in itertools.count(step=sized(3, full=1)):
         if not crash_restore(stopped, CatalogRebuild, crash_at):
