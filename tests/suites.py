@@ -12,7 +12,7 @@ FEATURE_TESTS = {
     "share groups": "conformance/test_share_consumers conformance/test_work_queue_guide",
     "transactions": "integration/test_transaction_isolation integration/test_transaction_restarts",
     "retention and compaction": "integration/test_retention integration/test_compaction",
-    "journal": "integration/test_journal_guarantees unit/broker/background/test_journal",
+    "journal": "integration/test_journal_guarantees unit/broker/partition/test_journal",
     "recovery": "crash/test_kill",
     "backups": "integration/backup/test_restore",
     "log directories": "conformance/test_client_log_dirs conformance/test_log_dir_moves",

@@ -27,8 +27,8 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from odradek.broker.background.journal import Journal
 from odradek.broker.partition.admission import AppendQueue
+from odradek.broker.partition.journal import Journal
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.descriptors import retry_transient
 from odradek.broker.runtime.executors import Executors, Pool

@@ -14,11 +14,11 @@ from odradek.broker.api.transactions.admin import PartitionTransactionsApi
 from odradek.broker.background.backup.manager import BackupManager
 from odradek.broker.background.backup.source import BackupSource
 from odradek.broker.background.dir_monitor import LogDirReporter
-from odradek.broker.background.journal import Journal
 from odradek.broker.client.peers import NoPeers
 from odradek.broker.metadata.controller.quorum_controller import QuorumController
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import METADATA_LOG_KIND, build_snapshot_policy, open_metadata_log
+from odradek.broker.partition.journal import Journal
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.single_node import SingleNodeHosting

@@ -113,7 +113,7 @@ CONSTANTS = {
     "storage.log.direct_writes.MAX_INLINE_WRITE_BYTES": (0, 200),
     "broker.coordinator.group.consumer.target_assignment.MAX_INLINE_COST": (0,),
     "storage.journal.files.MAX_FILE_BYTES": (4 * KIB, 16 * KIB, 64 * KIB),
-    "broker.background.journal.MAX_BATCH_BYTES": (150, 500),
+    "broker.partition.journal.MAX_BATCH_BYTES": (150, 500),
     "storage.journal.replay.MAX_BUFFERED_BYTES": (300,),
 }
 """Sizes that have no config key, and that only gigabytes of data or thousands of partitions would otherwise reach."""

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from odradek.broker.background import journal
-from odradek.broker.background.journal import Journal
+from odradek.broker.partition import journal
+from odradek.broker.partition.journal import Journal
 from odradek.storage.journal import files, replay
 from odradek.storage.journal.files import JournalReader
 from tests.simulation.runner import REAL_TIMEOUT_S

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
-from odradek.broker.background.journal import Journal
+from odradek.broker.partition.journal import Journal
 from odradek.broker.partition.partition import Partition
 from odradek.config.views import LogConfig
 from odradek.storage.dirs.manager import LogManager

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.background.journal import MAX_BATCH_BYTES, MAX_BUFFER_BYTES, MAX_COMMIT_DELAY_S, SLOW_SYNC_COUNT
 from odradek.broker.partition.errors import PartitionError
+from odradek.broker.partition.journal import MAX_BATCH_BYTES, MAX_BUFFER_BYTES, MAX_COMMIT_DELAY_S, SLOW_SYNC_COUNT
 from odradek.broker.partition.partition import MAX_VISIBILITY_WAIT_S, wait_until_visible
 from odradek.storage.journal.files import BLOCK_BYTES
 from odradek.storage.types import AppendOrigin
