@@ -188,6 +188,7 @@ def no_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip real fsyncs; CrashFS tracks durability itself."""
     monkeypatch.setattr(_platform, "fdatasync", lambda fd: None)
     monkeypatch.setattr(_platform, "fsync", lambda fd: None)
+    monkeypatch.setattr(_platform, "write_synced", os.pwrite)
 
 
 @pytest.fixture(scope="module", autouse=True)

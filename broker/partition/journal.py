@@ -1,8 +1,8 @@
 """Group commit: one sync of a log directory's journal makes the appends to all its partitions durable.
 
 The event loop copies each append into a buffer, and a thread writes one buffer at a time. The appends that arrive
-meanwhile form the next write. When a file is full, a checkpoint flushes the logs that it covers, while the writes
-continue in a second file.
+meanwhile form the next write. Two files take turns. When one is full or old, a checkpoint flushes the logs that it
+covers, while the writes continue in the other. The files are deleted only when the journal is idle.
 
 An append that the journal cannot take is flushed in its own segment instead. That one rule covers a very large batch, a
 full buffer, a full journal and a full disk. It also applies backpressure, because such a flush is slower.
@@ -48,6 +48,11 @@ MIN_COMMIT_DELAY_S: Final = 0.0005
 MAX_COMMIT_DELAY_S: Final = 0.005
 COMMIT_DELAY_FRACTION: Final = 0.25
 """Of the time that a sync takes. See `Journal._delay_next_write`."""
+MIN_GENERATION_BYTES: Final = 8 * 1024 * 1024
+GENERATION_BYTES_PER_LOG: Final = 1024 * 1024
+"""A file grows until it has this much per log, which makes the cost of their flushes small."""
+EXPIRY_INTERVAL_FRACTION: Final = 0.4
+"""Of the checkpoint interval. An entry outlives at most four calls of `Journal.expire_entries`."""
 MAX_CHECKPOINT_CONCURRENCY: Final = 4
 CONCURRENT_CHECKPOINT_BYTES: Final = 4 * 1024 * 1024
 """Large flushes run one at a time, because the disk queues the journal's writes behind them."""
@@ -114,10 +119,12 @@ class Journal:
         self._active: _Generation | None = None
         self._sealed: _Generation | None = None  # its logs have yet to be flushed
         self._reusable: JournalFile | None = None
-        self._flushed_partitions: set[Partition] = set()  # may have entries in a file that is reusable or being reused
+        # Those of the last two generations, which may have entries in a file that is reusable or being reused.
+        self._flushed_partitions: tuple[set[Partition], set[Partition]] = (set(), set())
         self._checkpoint_lock = asyncio.Lock()
         self._tasks = TaskOwner("journal")
         self._is_recycling = self._is_closed = False
+        self._has_written = self._has_switched_files = False  # since the last call of `expire_entries`
         self._slow_sync_count = 0
 
     # --- writes ---
@@ -185,6 +192,7 @@ class Journal:
             _flush_instead(end_offsets)
             return
         generation.end_offsets.update(end_offsets)
+        self._has_written = True
         if self._writes is None:
             self._writes = self._disk.threads.create_queue()
             self._disk.threads.start("journal", partial(_run_calls, self._writes))
@@ -200,18 +208,25 @@ class Journal:
         if frame_bytes > max_bytes or self._is_closed or not log_dir.is_online or log_dir.journal_replay.postponed:
             return None
         if active is not None:
-            if active.position + frame_bytes <= max_bytes:
+            wanted_bytes = max(MIN_GENERATION_BYTES, GENERATION_BYTES_PER_LOG * len(active.end_offsets))
+            if self._sealed is None:  # otherwise the file grows until the other one is reusable
+                max_bytes = min(max_bytes, max(wanted_bytes, active.file.size_bytes))
+            if active.position + frame_bytes <= max_bytes or not active.position:
                 return active
             if not self._is_recycling:
                 self._is_recycling = True
                 self._tasks.spawn("checkpoint", self._recycle())
             if self._sealed is not None:
                 return None
-            self._sealed = active
-        self._active = _Generation(JournalFile(self._fs, log_dir.path, self._next_generation, self._reusable))
-        self._next_generation += 1
-        self._reusable = None
+            self._has_switched_files = True
+        self._switch_files()
         return self._active
+
+    def _switch_files(self) -> None:
+        """Seal the active file, if there is one, and begin a generation in the other file."""
+        file = JournalFile(self._fs, self._log_dir.path, self._next_generation, self._reusable)
+        self._sealed, self._active, self._reusable = self._active or self._sealed, _Generation(file), None
+        self._next_generation += 1
 
     def _write(
         self,
@@ -266,7 +281,24 @@ class Journal:
     def may_have_entries(self, partition: Partition) -> bool:
         """Return False if no file has an entry of the partition."""
         unflushed = [each.end_offsets for each in (self._sealed, self._active) if each is not None]
-        return partition in self._flushed_partitions or any(partition in end_offsets for end_offsets in unflushed)
+        return any(partition in partitions for partitions in (*self._flushed_partitions, *unflushed))
+
+    async def expire_entries(self) -> None:
+        """Keep deleted records from staying in the journal, and leave an idle broker without one. Call it periodically.
+
+        A busy journal keeps its files, because growing them again would double the bytes that it writes.
+        """
+        has_written, has_switched_files = self._has_written, self._has_switched_files
+        self._has_written = self._has_switched_files = False
+        with suppress(StorageFailure):  # it has been handled, and the next call tries again
+            if not has_written:
+                await self.checkpoint()
+            elif not has_switched_files:
+                async with self._checkpoint_lock:
+                    await self._flush_sealed()
+                    if self._active is not None:
+                        self._switch_files()
+                    await self._flush_sealed()
 
     async def checkpoint(self) -> None:
         """Flush the logs that have entries, and delete the files that were written before this call.
@@ -280,16 +312,19 @@ class Journal:
             await self._delete_reusable()
             await self._flush_sealed()
             await self._delete_reusable()
-            self._flushed_partitions.clear()
+            self._flushed_partitions = (set(), set())
 
     async def _delete_reusable(self) -> None:
         file, self._reusable = self._reusable, None
         if file is not None:
-            try:
-                await retry_transient_io(partial(self._executors.run, Pool.METADATA, file.delete, disk=self._disk))
-            except StorageFailure as failure:
-                self._on_failure(failure)
-                raise
+            await self._change_file(file.delete)
+
+    async def _change_file(self, change: Callable[[], None]) -> None:
+        try:
+            await retry_transient_io(partial(self._executors.run, Pool.METADATA, change, disk=self._disk))
+        except StorageFailure as failure:
+            self._on_failure(failure)
+            raise
 
     async def _recycle(self) -> None:
         async with self._checkpoint_lock:
@@ -298,19 +333,20 @@ class Journal:
             self._is_recycling = False
 
     async def _flush_sealed(self) -> None:
-        """Make the sealed file reusable. It needs no change, because replaying it again would be harmless."""
+        """Make the sealed file reusable. Its entries can stay, because replaying them again would be harmless."""
         sealed = self._sealed
         if sealed is None:
             return
         flushes = map(self._flush_log, sealed.end_offsets.keys(), sealed.end_offsets.values())
-        bytes_per_log = 1 + sealed.position // len(sealed.end_offsets)
+        bytes_per_log = 1 + sealed.position // max(len(sealed.end_offsets), 1)
         concurrency = min(1 + CONCURRENT_CHECKPOINT_BYTES // bytes_per_log, MAX_CHECKPOINT_CONCURRENCY)
         is_flushed = all(await gather_inline(flushes, max_suspended=concurrency))
         while self._writing is sealed and self._is_responding():  # noqa: ASYNC110 - a stall sets no event
             await asyncio.sleep(STALL_POLL_INTERVAL_S)
         if not is_flushed or not self._is_responding():
             raise self._disk.unavailable_error()
-        self._flushed_partitions.update(sealed.end_offsets)
+        await self._change_file(partial(sealed.file.truncate_old_frames, sealed.position))
+        self._flushed_partitions = (self._flushed_partitions[1], set(sealed.end_offsets))
         self._reusable, self._sealed = sealed.file, None
 
     async def _flush_log(self, partition: Partition, end_offset: int) -> bool:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -18,7 +18,7 @@ from odradek.broker.client.peers import NoPeers
 from odradek.broker.metadata.controller.quorum_controller import QuorumController
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import METADATA_LOG_KIND, build_snapshot_policy, open_metadata_log
-from odradek.broker.partition.journal import Journal
+from odradek.broker.partition.journal import EXPIRY_INTERVAL_FRACTION, Journal
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.single_node import SingleNodeHosting
@@ -190,9 +190,10 @@ class SingleNodeMode:
     def start_background(self) -> None:
         """See `BrokerMode`."""
         self._runtime.scheduler.schedule_periodic("postponed logs", LOG_CREATION_RETRY_MS, self._create_postponed_logs)
-        interval_ms = self._runtime.static_resolver.get("log.flush.offset.checkpoint.interval.ms")
+        checkpoint_interval_ms = self._runtime.static_resolver.get("log.flush.offset.checkpoint.interval.ms")
+        interval_ms = math.ceil(EXPIRY_INTERVAL_FRACTION * checkpoint_interval_ms)
         for journal in self._journals.values():
-            self._runtime.scheduler.schedule_periodic("journal", interval_ms, partial(_try_checkpoint, journal))
+            self._runtime.scheduler.schedule_periodic("journal", interval_ms, journal.expire_entries)
         if self._remote is not None:
             self._remote.start()
 
@@ -294,9 +295,3 @@ class SingleNodeMode:
         self.controller.subscribe(self._dir_reporter.on_metadata_update)
         if self._remote is not None:
             self.controller.subscribe(self._remote.on_metadata_update, self._remote.before_metadata_update)
-
-
-async def _try_checkpoint(journal: Journal) -> None:
-    """Keep deleted records from staying in the journal, and leave an idle broker without one."""
-    with suppress(StorageFailure):  # it has been handled, and the next run tries again
-        await journal.checkpoint()

@@ -89,6 +89,17 @@ def fdatasync(fd: int) -> None:
         fsync(fd)
 
 
+def write_synced(fd: int, data: bytes | bytearray | memoryview, position: int) -> None:
+    """Write all of `data` and wait until it is durable, in one system call.
+
+    Raises:
+        OSError: With ENOTSUP if the platform cannot do this, or has written only a part.
+    """
+    flag: int = getattr(os, "RWF_DSYNC", 0) if sys.platform == "linux" else 0
+    if not flag or os.pwritev(fd, (data,), position, flag) != len(data):
+        raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
+
+
 # --- file locks ---
 
 _F_OFD_SETLK = 37  # missing from fcntl if Python was built against old headers

@@ -119,6 +119,14 @@ class File(Protocol):
         """Block until the file's data and size are durable (fdatasync)."""
         ...
 
+    def write_and_sync(self, data: Buffer, position: int) -> None:
+        """Like `write_at` followed by `sync`, but faster. Only `data` is certain to become durable.
+
+        Args:
+            data: Whole blocks that overwrite a synced part of the file.
+        """
+        ...
+
     def pin(self) -> None:
         """Keep the descriptor open until a matching `unpin`, even if `close` is called."""
         ...

@@ -667,6 +667,10 @@ class QueuedFile:
         """Make the file durable. On the event loop, this only precedes all later operations."""
         self._change(lambda file: file.sync())
 
+    def write_and_sync(self, data: Buffer, position: int) -> None:
+        """Overwrite whole blocks durably. Not for the event loop."""
+        self._change(lambda file: file.write_and_sync(data, position))
+
     def _change(self, call: Callable[[File], None]) -> None:
         if self.queue.is_on_loop:
             self.last_write = None

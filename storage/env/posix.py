@@ -129,6 +129,16 @@ class PosixFile:
         """Block until the file's data and size are durable (fdatasync)."""
         self.track(_sync, self._run_sync, _platform.fdatasync, self.fd, self.path)
 
+    def write_and_sync(self, data: Buffer, position: int) -> None:
+        """Overwrite whole blocks durably. With one system call, the thread waits only once for the GIL."""
+        try:
+            self.track(self._run_sync, lambda fd: _platform.write_synced(fd, data, position), self.fd, self.path)
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.ENOSYS, *SPACE_ERRNOS):
+                raise
+            self.write_at(data, position)  # separate calls distinguish a full file system from a failed sync
+            self.sync()
+
     def pin(self) -> None:
         """Keep the descriptor open until a matching `unpin`, even if `close` is called."""
         self._pin_count += 1

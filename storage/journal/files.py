@@ -6,7 +6,7 @@ the bytes of one append, with their location in a segment.
 
 Overwriting a file syncs faster than extending it, so an obsolete file is renamed and reused. Its old frames are then
 invalid, because each frame repeats the generation. Generations start at a random number, so that a client cannot embed
-a valid frame in a record.
+a valid frame in a record. Old frames that a generation has not overwritten are truncated when it ends.
 """
 
 from __future__ import annotations
@@ -104,7 +104,8 @@ class JournalFile:
         self.path: str = self._target_path if reused is None else reused.path
         self._reused = reused
         self._file: File | None = None
-        self._size_bytes = 0
+        self.size_bytes: int = 0 if reused is None else reused.size_bytes
+        self._used_bytes: int = 0 if reused is None else reused._used_bytes  # only zeros follow them
 
     def write(self, frame: bytearray, position: int, sequence: int) -> None:
         """Complete a buffer from `create_frame` in place, and write and sync it.
@@ -113,17 +114,21 @@ class JournalFile:
             StorageFailure: If it is transient, the position and the sequence number can be used again.
         """
         _FRAME_FIELDS.pack_into(frame, _CRC_BYTES, self._generation, sequence, len(frame) - _FRAME_HEADER_BYTES)
-        frame[:_CRC_BYTES] = crc32c(memoryview(frame)[_CRC_BYTES:]).to_bytes(_CRC_BYTES, "big")
-        size = round_up_to_blocks(len(frame))
+        # The checksum keeps the GIL, because regaining it from a busy event loop would take longer.
+        frame[:_CRC_BYTES] = crc32c(memoryview(frame)[_CRC_BYTES:], 0, 0).to_bytes(_CRC_BYTES, "big")
+        frame += bytes(-len(frame) % BLOCK_BYTES)
+        self._used_bytes = max(self._used_bytes, position + len(frame))
         try:
             file = self._file or self._open()
-            if position + size > self._size_bytes:
-                self._ensure_space(position + size)
-                size += min(PREWRITE_BYTES, position) if size < PREWRITE_BYTES else 0
-            frame += bytes(size - len(frame))
+            if position + len(frame) <= self.size_bytes:
+                file.write_and_sync(frame, position)
+                return
+            self._ensure_space(position + len(frame))
+            if len(frame) < PREWRITE_BYTES:
+                frame += bytes(min(PREWRITE_BYTES, position))
             file.write_at(frame, position)
-            self._size_bytes = max(self._size_bytes, position + size)
             file.sync()
+            self.size_bytes = position + len(frame)
         except OSError as error:
             raise StorageFailure(f"cannot write the journal: {error}", self.path) from error
 
@@ -141,11 +146,21 @@ class JournalFile:
         self._file = self._fs.open(self.path, create=True)
         try:
             self._fs.sync_dir(self._directory)
-            self._size_bytes = self._file.size()
+            self.size_bytes = self._file.size()
         except OSError:
             self.close()
             raise
         return self._file
+
+    def truncate_old_frames(self, position: int) -> None:
+        """Remove any frames after `position`, which may hold deleted records. Raises StorageFailure."""
+        if self._used_bytes > position:
+            try:
+                with suppress(FileNotFoundError), closing(self._fs.open(self.path)) as file:
+                    file.truncate(position)
+            except OSError as error:
+                raise StorageFailure(f"cannot truncate a journal file: {error}", self.path) from error
+            self.size_bytes = self._used_bytes = position
 
     def close(self) -> None:
         """Close the file, if it is open."""

@@ -12,6 +12,7 @@ import sys
 import time
 from pathlib import Path
 
+from odradek import _platform
 from odradek.broker.tools.cli import main
 
 TOPIC = "pipelined"
@@ -48,7 +49,11 @@ def install_faults() -> None:
             raise OSError(errno.EIO, "injected fault")
         return real_write(fd, data, position)
 
-    os.fdatasync, os.pwrite = sync, write
+    def write_synced(fd: int, data: bytes, position: int) -> None:
+        write(fd, data, position)
+        sync(fd)
+
+    os.fdatasync, os.pwrite, _platform.write_synced = sync, write, write_synced
 
 
 if __name__ == "__main__":

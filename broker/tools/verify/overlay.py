@@ -87,6 +87,8 @@ class _OverlayFile:
     def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
         self.write_at(b"".join(buffers), position)
 
+    write_and_sync = write_at
+
     def truncate(self, size: int) -> None:
         inode = self._inode
         inode.size, inode.source_bytes = size, min(size, inode.source_bytes)

@@ -229,6 +229,10 @@ class SimulatedFile(PosixFile):
             raise build_os_error(errno.EBADF)
         self._run_sync(lambda _: self._disk.sync(self._inode, self.path), self.fd, self.path)
 
+    def write_and_sync(self, data: Buffer, position: int) -> None:
+        self.write_at(data, position)
+        self.sync()
+
     def _close_now(self) -> None:
         if self.fd >= 0 and self._process.is_alive:
             self._disk.release(_descriptors.pop(self.fd)[1])

@@ -86,6 +86,9 @@ def _with_faults(name: str, root: str) -> Callable[..., Any]:
     def is_active(fault: str) -> bool:
         return os.access(f"{root}.{fault}", os.F_OK)
 
+    def is_sync(args: tuple[Any, ...]) -> bool:
+        return name == "fdatasync" or (name == "pwritev" and len(args) > 3)  # RWF_DSYNC
+
     def lacks_space(path: str, args: tuple[Any, ...]) -> bool:
         if name == "open":
             return bool(args[1] & os.O_CREAT) and is_active("nocreate") and not os.access(path, os.F_OK)
@@ -95,7 +98,7 @@ def _with_faults(name: str, root: str) -> Callable[..., Any]:
                 if fnmatch(path, pattern) and os.access(path, os.F_OK):
                     time.sleep(float(delay_s))
                     return True
-        return (name in ALLOCATING_CALLS and is_active("full")) or (name == "fdatasync" and is_active("nosync"))
+        return (name in ALLOCATING_CALLS and is_active("full")) or (is_sync(args) and is_active("nosync"))
 
     def call(*args: Any, **kwargs: Any) -> Any:
         target = args[1] if name == "sendfile" else args[0]
@@ -104,7 +107,7 @@ def _with_faults(name: str, root: str) -> Callable[..., Any]:
             with suppress(FileNotFoundError):
                 if fnmatch(path, os.readlink(f"{root}.trigger")):
                     Path(f"{root}.frozen").touch()
-            while is_active("frozen") or (name == "fdatasync" and path.endswith(".journal") and is_active("held")):
+            while is_active("frozen") or (is_sync(args) and path.endswith(".journal") and is_active("held")):
                 if name == "preadv" and len(args) > 3:  # RWF_NOWAIT
                     raise BlockingIOError
                 time.sleep(0.005)

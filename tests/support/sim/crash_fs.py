@@ -155,6 +155,10 @@ class CrashFile:
         self._fs.record_mutation(lambda: None)
         self._inode.sync()
 
+    def write_and_sync(self, data: Buffer, position: int) -> None:
+        self.write_at(data, position)
+        self.sync()
+
     def pin(self) -> None:
         self._file.pin()
 

@@ -92,6 +92,10 @@ class FaultyFile:
     def sync(self) -> None:
         self._fs.run("sync", self.path, self._file.sync)
 
+    def write_and_sync(self, data: Buffer, position: int) -> None:
+        self.write_at(data, position)
+        self.sync()
+
     def pin(self) -> None:
         self._file.pin()
 
