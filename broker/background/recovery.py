@@ -1,8 +1,8 @@
 """Loads all logs at startup and closes them at shutdown, in parallel and with progress reports.
 
 All directories are processed concurrently with `num.recovery.threads.per.data.dir` threads each. Closing logs and
-syncing replayed logs are I/O-bound and may use more threads. A dynamic change of the thread count applies the next time
-logs are loaded or closed.
+syncing them after a crash are I/O-bound and may use more threads. A dynamic change of the thread count applies the
+next time logs are loaded or closed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from odradek.storage.errors import StorageFailure
 
 PROGRESS_INTERVAL_MS = 5_000
 MIN_SYNC_THREADS = 8
-"""Minimum threads per directory for closing logs, and for syncing them after a journal's replay.
+"""Minimum threads per directory for closing logs, and for syncing them after an unclean shutdown.
 
 File systems batch concurrent fsyncs, so thousands of partitions close several times faster than with two threads.
 """
@@ -84,10 +84,11 @@ class LogRecoveryManager:
         self._started_ns = self._monotonic_ns()
         loaders = self._logs.begin_loading(config_for)
         await asyncio.gather(*(self._run(loader, [loader.discover_logs]) for loader in loaders))
-        await run_step(self._logs.resolve_duplicate_logs)
-        await asyncio.gather(*(self._run(loader, [loader.mark_in_use]) for loader in loaders))
         self._progress_timer = self._scheduler.call_later(PROGRESS_INTERVAL_MS, self._log_progress)
         try:
+            await asyncio.gather(*map(self._replay_journal, loaders))
+            await run_step(self._logs.resolve_duplicate_logs)
+            await asyncio.gather(*(self._run(loader, [loader.mark_in_use]) for loader in loaders))
             await asyncio.gather(*map(self._load_dir, loaders))
         finally:
             self._progress_timer.cancel()
@@ -103,11 +104,11 @@ class LogRecoveryManager:
             loader.failure = failure
             loader.stop()
 
+    async def _replay_journal(self, loader: LogDirLoader) -> None:
+        for calls in loader.plan_replay(max(self.thread_count, MIN_SYNC_THREADS)):
+            await self._run(loader, calls)
+
     async def _load_dir(self, loader: LogDirLoader) -> None:
-        replay, sync_thread_count = loader.log_dir.journal_replay, max(self.thread_count, MIN_SYNC_THREADS)
-        await self._run(loader, [partial(loader.replay_journal, only_restores=True)])
-        await self._run(loader, [replay.sync_logs] * min(sync_thread_count, len(replay.unsynced_logs)))
-        await self._run(loader, [replay.finish])
         workers = [loader.add_worker() for _ in range(self.thread_count)]
         path = loader.log_dir.path
         await self._run(loader, [partial(loader.run_worker, worker) for worker in workers[: loader.log_count]])
@@ -149,7 +150,7 @@ def _format_progress(loader: LogDirLoader, elapsed_seconds: float) -> str:
     scanned_bytes, total_bytes = loader.scanned_bytes, loader.bytes_to_scan
     text = f"dir={loader.log_dir.path} remaining_logs={loader.remaining_log_count} total_logs={loader.log_count}"
     if unsynced_count := len(loader.log_dir.journal_replay.unsynced_logs):
-        return f"{text} replayed_logs_to_sync={unsynced_count}"
+        return f"{text} logs_to_sync={unsynced_count}"
     if total_bytes:
         fraction_done = scanned_bytes / total_bytes
         text += (

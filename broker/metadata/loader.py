@@ -42,12 +42,14 @@ from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, LogConfig
 from odradek.storage.checkpoints.flush_state import FlushedOffset, read_flushed_offset
 from odradek.storage.checkpoints.metadata_files import has_clean_shutdown, has_zookeeper_format
+from odradek.storage.checkpoints.rewrite import rewrite_unflushed
 from odradek.storage.dirs.errors import InconsistentDirs
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.dirs.reconciliation import resolve_meta_properties
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.producers.snapshot import list_snapshot_offsets
 from odradek.storage.segment.damage import (
@@ -236,6 +238,11 @@ def open_metadata_log(
         check_can_serve_alone(fs, replayed.image, config)
     # Nothing has been written up to here.
     directory.begin_loading(METADATA_LOG_KIND)
+    if not is_new and not directory.had_clean_shutdown:
+        try:
+            rewrite_unflushed(fs, path)
+        except OSError as error:
+            raise StorageFailure(f"cannot write the recovered log {path}: {error}", path) from error
     if is_empty:  # also completes an interrupted formatting
         replayed = None
         directory.persist_meta_properties()

@@ -139,7 +139,7 @@ class Acknowledgement(Generic[P_contra]):
         """Use a log that has just been loaded, created or moved."""
         self._log, self.failure, self._planned_flush_offset = log, None, 0
         self.durable_offset = log.durability.synced_offset
-        # Replay creates no partition directories, so the first append to a new one is flushed.
+        # Replay creates no partition directories, so the first append is flushed if the directory could be lost.
         self._requested_offset = self.durable_offset if log.durability.is_directory_durable else _NO_OFFSET
         log.direct_writes.enable_deferred_writes()
         log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_writeback_due)

@@ -185,6 +185,17 @@ class SingleNodeHosting:
                     self._postponed[tp] = entries[tp]
             for failure in result.dir_failures.values():
                 self._partitions.handle_storage_failure(failure)
+        await self._record_new_logs([log for log in new_logs if log.config.journal_enable], run_io)
+
+    async def _record_new_logs(self, new_logs: list[NewLog], run_io: RunInExecutor) -> None:
+        """If the disk is full or stalled, the first append to each log is flushed instead."""
+        for log_dir in self._logs.dirs:
+            logs = [log for log in new_logs if self._logs.dir_for_partition(log.tp) is log_dir]
+            try:
+                if topic_ids := {log.tp: log.topic_id for log in logs if log.topic_id is not None}:
+                    await run_io(partial(log_dir.record_new_logs, topic_ids))
+            except StorageFailure as failure:
+                self._partitions.handle_storage_failure(failure)
 
     async def _retry_topic_id(self, log: PartitionLog, topic_id: bytes, run_io: RunInExecutor) -> None:
         if log.is_closed:

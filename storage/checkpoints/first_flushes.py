@@ -4,6 +4,9 @@ Everything else that a flush leaves is in the partition directory. If that is re
 distinguishes the partition from one whose log was never created. Kafka ignores it. A log directory move
 adds an entry in its destination. Startup and the offline tools find lost logs with the same functions.
 
+A log that uses the write-ahead journal also gets an entry with offset 0 when it is created. Replay takes the topic ID
+from it, so the first append need not wait for the syncs of the log's own files.
+
 Checkpoints have no topic IDs. If a `-delete` or `-stray` directory has a log's name, the log's entry is therefore kept
 to show which of the two the checkpoints describe.
 
@@ -20,8 +23,8 @@ from contextlib import AbstractContextManager, closing, suppress
 
 from odradek.storage.checkpoints.checkpoint_file import MAX_CHECKPOINT_BYTES, replace_file
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata
-from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CorruptCheckpoint
+from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.errors import CorruptCheckpoint, DiskFull
 from odradek.storage.segment.names import (
     DELETE_DIR_SUFFIX,
     FIRST_FLUSHES_FILE,
@@ -171,7 +174,7 @@ class MissingLogs:
 class FirstFlushJournal:
     """The `first-flushes` file of a log directory. Thread-safe; all methods may block and raise OSError.
 
-    An entry is appended after the flush and is not fsynced, so it survives a process crash and is never too early.
+    A flush's entry is appended afterwards and is not fsynced, so it survives a process crash and is never too early.
 
     Args:
         lock: Held while the file is written.
@@ -183,6 +186,7 @@ class FirstFlushJournal:
         self._lock = lock
         self.offsets: dict[TopicPartition, int] = {}  # the end offset of each first flush or moved log
         self.topic_ids: dict[TopicPartition, bytes | None] = {}
+        self.new_topic_ids: dict[TopicPartition, bytes] = {}  # of the logs with a durable entry, until they are flushed
         self._pinned: set[TopicPartition] = set()  # checkpointed, but kept because of a `-delete` or `-stray` directory
         self.checkpoints: tuple[Mapping[TopicPartition, int], ...] = ({},)  # recovery points and high watermarks
 
@@ -192,6 +196,13 @@ class FirstFlushJournal:
             self.offsets, self.topic_ids = _read_entries(self._fs, os.path.dirname(self._path))
         except OSError as error:
             logger.warning("ignoring an unreadable checkpoint path=%s reason=%s", self._path, error)
+        self.new_topic_ids = {tp: id_ for tp, id_ in self.topic_ids.items() if id_ and not self.offsets[tp]}
+
+    def rewrite(self) -> None:
+        """Replace the file after an unclean shutdown, because the writeback of its entries may have failed."""
+        if self.offsets:
+            with self._lock, suppress(DiskFull):
+                self._replace(self.offsets)
 
     def _is_checkpointed(self, tp: TopicPartition, offset: int) -> bool:
         return all(offsets.get(tp, 0) >= offset for offsets in self.checkpoints)
@@ -214,20 +225,44 @@ class FirstFlushJournal:
         Raises:
             OSError: The write failed.
         """
-        entry = _format_entry(tp, offset, topic_id)
         with self._lock, closing(self._fs.open(self._path, create=True)) as file:
-            self.topic_ids[tp] = topic_id
-            if (size := file.size()) + len(entry) > MAX_CHECKPOINT_BYTES:  # the entry would not be read
-                self._replace(self.offsets | {tp: offset})
-            else:
-                file.write_at(entry, size)
-                self.offsets[tp] = offset
+            self._append(file, {tp: topic_id}, offset)
+
+    def record_new_logs(self, topic_ids: Mapping[TopicPartition, bytes]) -> None:
+        """Make the names and the topic IDs of new logs durable, with two syncs for all of them."""
+        with self._lock, closing(self._fs.open(self._path, create=True)) as file:
+            self._fs.sync_dir(os.path.dirname(self._path))  # first, or an entry could describe a deleted log
+            self._append(file, topic_ids, 0)
+            file.sync()
+            self.new_topic_ids.update(topic_ids)
+
+    def is_new(self, tp: TopicPartition, topic_id: bytes | None) -> bool:
+        """Return whether `record_new_logs` has covered a log that has not been flushed since."""
+        return topic_id is not None and self.new_topic_ids.get(tp) == topic_id
+
+    def on_flushed(self, tp: TopicPartition, topic_id: bytes | None) -> None:
+        """Note that a log has made its own topic ID durable."""
+        if self.is_new(tp, topic_id):
+            self.new_topic_ids.pop(tp, None)
+
+    def _append(self, file: File, topic_ids: Mapping[TopicPartition, bytes | None], offset: int) -> None:
+        entries = b"".join(_format_entry(tp, offset, topic_id) for tp, topic_id in topic_ids.items())
+        self.topic_ids.update(topic_ids)
+        for tp in topic_ids:
+            self.new_topic_ids.pop(tp, None)
+        if (size := file.size()) + len(entries) > MAX_CHECKPOINT_BYTES:  # the entries would not be read
+            self._replace(self.offsets | dict.fromkeys(topic_ids, offset))
+        else:
+            file.write_at(entries, size)
+            self.offsets.update(dict.fromkeys(topic_ids, offset))
 
     def retain(self, has_log: Callable[[TopicPartition], bool]) -> None:
         """Durably remove the entries that the checkpoints have replaced, and those that `has_log` rejects."""
         with self._lock:
             kept = {tp: end for tp, end in self.offsets.items() if has_log(tp)}
-            replaced = {tp for tp, end in kept.items() if self._is_checkpointed(tp, end)}
+            replaced = {
+                tp for tp, end in kept.items() if self._is_checkpointed(tp, end) and tp not in self.new_topic_ids
+            }
             if not replaced <= self._pinned:
                 leftovers = _group_leftovers(entry.name for entry in self._fs.list_dir(os.path.dirname(self._path)))
                 self._pinned = {tp for tp in replaced if _truncate_topic(tp) in leftovers}
@@ -244,5 +279,7 @@ class FirstFlushJournal:
         else:
             self._fs.unlink(self._path)
             self._fs.sync_dir(os.path.dirname(self._path))
+        for tp in self.offsets.keys() - offsets.keys():
+            self.new_topic_ids.pop(tp, None)
         self.offsets = offsets
         self.topic_ids = {tp: self.topic_ids.get(tp) for tp in offsets}

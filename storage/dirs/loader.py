@@ -1,13 +1,15 @@
 """Opens, loads and closes the logs of a log directory, using any number of threads.
 
-Loading has four phases:
+Loading has five phases:
 
 1. `discover_logs` checks for the clean shutdown file, reads the checkpoints and lists the logs.
-2. `mark_in_use` runs once startup validation has passed. It writes `meta.properties` and removes the clean shutdown
-   file. `replay_journal` then restores what a power failure has removed from the segments.
-3. `run_worker` loads logs from a queue in each worker thread. It needs no lock, because all operations on shared state
+2. `replay_journal` rewrites what is not known to be durable, and restores what a power failure has removed. It precedes
+   the check for duplicate logs, because a log that looks unused may have records in the journal.
+3. `mark_in_use` runs once startup validation has passed. It writes `meta.properties` and removes the clean shutdown
+   file.
+4. `run_worker` loads logs from a queue in each worker thread. It needs no lock, because all operations on shared state
    are atomic.
-4. LogManager.finish_loading registers the logs on the event loop thread, in the order of their directory names.
+5. LogManager.finish_loading registers the logs on the event loop thread, in the order of their directory names.
 
 The caller provides the threads: LogManager.load_all uses the calling thread and the broker uses its executors. An I/O
 error takes the directory offline, and unrecoverable corruption only its log. If several logs fail, the error of the
@@ -19,8 +21,9 @@ from __future__ import annotations
 import logging
 import os.path
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from odradek.config.views import LogConfig
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, move_aside
@@ -146,7 +149,6 @@ class LogDirLoader:
         self.cleaner_offsets: Mapping[TopicPartition, int] = {}
         self.missing_logs = MissingLogs(fs, log_dir.path, (), {})
         self._non_regular_files: list[str] = []  # names from _REPLACEABLE_FILES
-        self._synced_paths: Container[str] = ()  # set by replay_journal
         # Set by LogManager if a checkpointed recovery point exceeds the end offset of its log.
         self.has_stale_recovery_points = False
         # Updated by run_worker.
@@ -206,31 +208,49 @@ class LogDirLoader:
             self.log_dir.persist_meta_properties()
             self.log_dir.begin_loading(DATA_LOGS)
             self.log_dir.remove_stale_tmp_files(_OFFSET_FILES)
+            if not self.had_clean_shutdown:
+                self.log_dir.first_flushes.rewrite()
         except (StorageFailure, OSError) as error:
             self.failure = to_storage_failure("load", error, self.log_dir.path)
             self.is_stopped = True
 
-    def replay_journal(self, *, only_restores: bool = False) -> None:
-        """Replay the journal, even if it is now disabled. Blocks and fails like `mark_in_use`.
+    def replay_journal(self, *, rewrites_logs: bool = True) -> None:
+        """Run the steps of `plan_replay` in the calling thread."""
+        for (step,) in self.plan_replay(rewrites_logs=rewrites_logs):
+            step()
+
+    def plan_replay(self, thread_count: int = 1, *, rewrites_logs: bool = True) -> Iterator[list[Callable[[], None]]]:
+        """Yield the steps that replay the journal, even if it is now disabled. They block and fail like `mark_in_use`.
 
         Args:
-            only_restores: Whether the caller runs `JournalReplay.sync_logs` and `finish` before it loads any log.
+            thread_count: The most calls in one step. They may run concurrently, and must end before the next step.
+            rewrites_logs: False for a prediction, which only needs the content of the files.
         """
-        if self.failure is not None:
-            return
-        targets = (
-            ReplayTarget(log.tp, log.path, self.recovery_points.get(log.tp, 0), self.cleaner_offsets.get(log.tp, 0))
+        replay, new_topic_ids = self.log_dir.journal_replay, self.log_dir.first_flushes.new_topic_ids
+        targets = [
+            ReplayTarget(
+                log.tp,
+                log.path,
+                recovery_point=self.recovery_points.get(log.tp, 0),
+                cleaner_offset=self.cleaner_offsets.get(log.tp, 0),
+                new_topic_id=new_topic_ids.get(log.tp),
+                is_future=log.is_future,
+            )
             for log in self.logs_to_load
-            if not log.is_future
-        )
-        replay = self.log_dir.journal_replay
-        run = replay.restore if only_restores else replay.run
+        ]
+        steps: list[Callable[[], None]] = []
+        if rewrites_logs and targets and not self.had_clean_shutdown:
+            steps = [self.log_dir.sync, partial(replay.plan_rewrites, targets)]
+        steps += [partial(replay.restore, targets, had_clean_shutdown=self.had_clean_shutdown), replay.finish]
+        for step in steps:
+            if self.failure is None:
+                yield [partial(self._run_replay_step, step)]
+            if self.failure is None and (count := min(thread_count, len(replay.unsynced_logs))):
+                yield [partial(self._run_replay_step, replay.sync_logs)] * count
+
+    def _run_replay_step(self, step: Callable[[], None]) -> None:
         try:
-            run(targets, had_clean_shutdown=self.had_clean_shutdown)
-            if self.bytes_to_scan or replay.replayed_paths:
-                self.log_dir.sync()  # once for all logs
-                self._synced_paths = {self.log_dir.path, *replay.replayed_paths}
-                replay.replayed_paths.clear()
+            step()
         except (StorageFailure, OSError) as error:
             self.failure = to_storage_failure("replay the journal of", error, self.log_dir.path)
             self.is_stopped = True
@@ -310,7 +330,6 @@ class LogDirLoader:
             is_recovery_point_lost=RECOVERY_POINT_CHECKPOINT in self.log_dir.unreadable_checkpoints,
             # The checkpoint of a future log is still in the directory of its source.
             cleaner_offset=self.cleaner_offsets.get(tp, 0 if is_future else None),
-            synced_paths=self._synced_paths,
         )
 
     def run_worker(self, progress: LoadProgress) -> None:
@@ -374,7 +393,7 @@ class LogDirLoader:
 
     def drop_log_references(self) -> None:
         """Drop the references to the loaded logs, keeping the statistics."""
-        self.logs_to_load = self._synced_paths = ()
+        self.logs_to_load = ()
 
     def first_failure(self) -> StorageError | None:
         """Return the error that stopped loading, or None."""
@@ -485,7 +504,6 @@ class LogFactory:
             high_watermark=parameters.high_watermark,
             cleaner_offset=parameters.cleaner_offset,
             clean=parameters.had_clean_shutdown,
-            synced_paths=parameters.synced_paths,
             producer_id_expiration_ms=self.producer_id_expiration_ms,
             progress=progress,
         )

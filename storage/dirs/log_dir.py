@@ -404,9 +404,14 @@ class LogDir:
             )
             self._write_or_raise_storage_failure(retain)
 
+    def record_new_logs(self, topic_ids: Mapping[TopicPartition, bytes]) -> None:
+        """Let registered, new logs use the journal before their first flush. Blocks and raises like `sync`."""
+        record = partial(self.first_flushes.record_new_logs, topic_ids)
+        self.disk.run_unless_stalled(partial(self._write_or_raise_storage_failure, record), lambda _: None)
+
     def has_checkpointed_offset(self, tp: TopicPartition) -> bool:
-        """Return whether a checkpoint file or `first_flushes` has, or is about to have, an offset above 0 for `tp`."""
-        return any(offsets.get(tp) for offsets in [*self._stored_checkpoints.values(), self.first_flushes.offsets])
+        """Return whether a checkpoint file has, or is about to have, an offset above 0, or `first_flushes` an entry."""
+        return tp in self.first_flushes.offsets or any(each.get(tp) for each in list(self._stored_checkpoints.values()))
 
     def retain_checkpoint_entries(self, has_log: Callable[[TopicPartition], bool]) -> None:
         """Durably remove the entries that `has_log` rejects. Blocks and raises like `write_checkpoint`."""

@@ -240,10 +240,10 @@ class LogManager:
         """
         for loader in self.begin_loading(config_for):
             loader.discover_logs()
+            loader.replay_journal()
         self.resolve_duplicate_logs()
         for loader in self.loaders:
             loader.mark_in_use()
-            loader.replay_journal()
             loader.run_worker(loader.add_worker())
         self.finish_loading()
 

@@ -163,7 +163,7 @@ def _read_duplicate(fs: FileSystem, loader: LogDirLoader, log: LogToLoad) -> _Du
     try:
         with suppress(CorruptCheckpoint):  # opening the log reports it
             topic_id = read_partition_metadata(fs, log.path)
-        is_unused = was_never_written(fs, log.path)
+        is_unused = was_never_written(fs, log.path) and log.tp not in loader.log_dir.journal_replay.postponed
     except OSError as error:
         loader.failure = to_storage_failure("load", error, log.path)
         loader.stop()

@@ -1,13 +1,14 @@
 """Restores the bytes that a power failure has removed from segments, before their logs are loaded.
 
-Replay compares each entry with its segment, and writes it again if they differ, so it is idempotent. Ordinary log
-recovery then rebuilds the indexes, the leader epochs and the producer state.
+Replay compares each entry with its segment, and writes it again if they differ, so it is idempotent. The comparison
+reads the page cache, so every log is rewritten first (see `odradek.storage.checkpoints.rewrite`). Ordinary log recovery
+then rebuilds the indexes, the leader epochs and the producer state.
 
 An entry applies only to a log with its topic ID, at or above the recovery point, and to one of these segments:
 
 - A segment with a roll marker. Flushing and compaction remove the marker, and retention removes the segment.
 - The last segment, which is never compacted or deleted.
-- A later segment, whose creation the power failure has undone.
+- A later segment, or the first one of a new log, whose creation the power failure has undone.
 """
 
 from __future__ import annotations
@@ -16,20 +17,28 @@ import logging
 import os.path
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import partial
 
 from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, has_valid_crc, iter_batches, parse_header
 from odradek.protocol.records.errors import RecordsError
 from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs
 from odradek.storage.checkpoints.flush_state import create_roll_marker, parse_roll_markers
-from odradek.storage.checkpoints.metadata_files import read_partition_metadata
+from odradek.storage.checkpoints.metadata_files import read_partition_metadata, write_partition_metadata
+from odradek.storage.checkpoints.rewrite import rewrite_file, rewrite_unflushed
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import CorruptCheckpoint, DiskFull, StorageFailure
 from odradek.storage.journal.files import JournalEntry, JournalReader, list_journal_files
-from odradek.storage.segment.names import LEADER_EPOCH_CHECKPOINT, LOG_SUFFIX, parse_segment_file, segment_file_name
+from odradek.storage.segment.names import (
+    LEADER_EPOCH_CHECKPOINT,
+    LOG_SUFFIX,
+    PARTITION_METADATA,
+    parse_segment_file,
+    segment_file_name,
+)
 from odradek.storage.types import TopicPartition
 
 KEPT_SUFFIX = ".kept"
@@ -45,12 +54,16 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class ReplayTarget:
-    """A current log that is not loaded yet, with its checkpointed offsets."""
+    """A log that is not loaded yet, with its checkpointed offsets."""
 
     tp: TopicPartition
     path: str
     recovery_point: int = 0
     cleaner_offset: int = 0
+    new_topic_id: bytes | None = None
+    """The topic ID in `first-flushes`, if the log may never have been flushed."""
+    is_future: bool = False
+    """A future log has no entries, and is only rewritten."""
 
 
 class JournalReplay:
@@ -59,8 +72,7 @@ class JournalReplay:
     Attributes:
         postponed: The logs whose replay has found the disk full. The journal must not change until none is left.
         problem: Why the journal may hold records that were not restored, or an empty string.
-        unsynced_logs: For each log that waits for `sync_logs`, its directory and its segment files.
-        replayed_paths: The directories and segment files that `sync_logs` covers.
+        unsynced_logs: The work that waits for `sync_logs`, with its log.
     """
 
     def __init__(self, fs: FileSystem, directory: str) -> None:
@@ -69,52 +81,65 @@ class JournalReplay:
         self.postponed: dict[TopicPartition, ReplayTarget] = {}
         self.problem = ""
         self.restored_bytes = 0
-        self.unsynced_logs: deque[tuple[str, list[str]]] = deque()
-        self.replayed_paths: set[str] = set()
+        self.unsynced_logs: deque[tuple[ReplayTarget, Callable[[], None]]] = deque()
         self._paths: list[str] = []
         self._incomplete: dict[TopicPartition, ReplayTarget] = {}
 
-    def run(self, targets: Iterable[ReplayTarget], *, had_clean_shutdown: bool = False) -> None:
-        """Run all three steps in the calling thread."""
-        self.restore(targets, had_clean_shutdown=had_clean_shutdown)
+    def run(self, targets: Sequence[ReplayTarget]) -> None:
+        """Run all steps in the calling thread, as after an unclean shutdown."""
+        self.plan_rewrites(targets)
+        self.sync_logs()
+        self.restore(targets)
         self.sync_logs()
         self.finish()
 
+    def plan_rewrites(self, targets: Iterable[ReplayTarget]) -> None:
+        """Queue the rewrite of each log for `sync_logs`. After an unclean shutdown, it must precede `restore`."""
+        self._incomplete = {}
+        self.unsynced_logs += [
+            (target, partial(rewrite_unflushed, self._fs, target.path, target.recovery_point)) for target in targets
+        ]
+
     def restore(self, targets: Iterable[ReplayTarget], *, had_clean_shutdown: bool = False) -> None:
-        """Write the missing entries of `targets` to their segments.
+        """Write the missing entries of `targets` to their segments, and queue the changed files for `sync_logs`.
 
         Args:
             had_clean_shutdown: Shows that another broker has used the directory, because our own clean shutdown deletes
                 the journal. The entries are then only compared with the segments.
         """
-        self._paths, self._incomplete = list_journal_files(self._fs, self._directory), {}
+        self._paths = list_journal_files(self._fs, self._directory)
         if self._paths:
             logger.info("replaying journal dir=%s files=%d", self._directory, len(self._paths))
+            targets = [target for target in targets if not target.is_future and target.tp not in self._incomplete]
             self._replay(JournalReader(self._fs, self._paths), targets, is_read_only=had_clean_shutdown)
 
     def sync_logs(self) -> None:
-        """Sync even the segments that were complete, because a killed process leaves them in the page cache.
+        """Do the queued work. May run in several threads concurrently.
 
-        May run in several threads concurrently. Raises only StorageFailure, after which `finish` must not be called.
+        Raises only StorageFailure, after which no further step may run.
         """
         while True:
             try:
-                directory, paths = self.unsynced_logs.popleft()
+                target, sync = self.unsynced_logs.popleft()
             except IndexError:
                 return
             try:
-                for path in paths:
-                    with closing(self._fs.open(path)) as file:
-                        file.sync()
-                self._fs.sync_dir(directory)
+                sync()
+            except DiskFull:  # a copy-on-write file system needs space even for a rewrite
+                if not target.is_future:  # whose unflushed records are copied again
+                    self._incomplete[target.tp] = target
             except OSError as error:
                 self.unsynced_logs.clear()
-                raise StorageFailure(f"cannot sync the replayed log {directory}: {error}", directory) from error
+                raise StorageFailure(f"cannot write the recovered log {target.path}: {error}", target.path) from error
 
     def finish(self) -> None:
-        """Remove the journal unless a log is postponed. Raises only StorageFailure."""
+        """Remove the journal unless a log is postponed."""
         if self._paths:
             logger.info("journal replayed dir=%s restored_bytes=%d", self._directory, self.restored_bytes)
+        if self._incomplete or self.problem:  # the files stay, and the sync of the last frame may have failed
+            for path in self._paths:
+                with suppress(DiskFull):
+                    rewrite_file(self._fs, path)
         if self._incomplete:
             self.postponed = self._incomplete
         else:
@@ -137,11 +162,10 @@ class JournalReplay:
     def _replay(self, reader: JournalReader, targets: Iterable[ReplayTarget], *, is_read_only: bool) -> None:
         by_id: dict[tuple[bytes | None, int], _LogReplay] = {}
         for target in targets:
-            topic_id = None
-            with suppress(CorruptCheckpoint):
-                topic_id = read_partition_metadata(self._fs, target.path)
+            log = _LogReplay(self._fs, target, is_read_only=is_read_only)
+            topic_id = log.recover_topic_id()
             if topic_id is not None or target.recovery_point:  # a new log may have no topic ID yet
-                by_id[topic_id, target.tp.partition] = _LogReplay(self._fs, target, is_read_only=is_read_only)
+                by_id[topic_id, target.tp.partition] = log
         buffered_bytes = 0
         for entry in reader:
             replay = by_id.get((entry.topic_id, entry.partition))
@@ -157,8 +181,7 @@ class JournalReplay:
         for replay in by_id.values():
             replay.apply_buffered()
             if replay.unsynced_paths:
-                self.unsynced_logs.append((replay.target.path, sorted(replay.unsynced_paths)))
-                self.replayed_paths.update(replay.unsynced_paths, [replay.target.path])
+                self.unsynced_logs.append((replay.target, replay.sync))
             if replay.is_disk_full:
                 self._incomplete[replay.target.tp] = replay.target
             self.restored_bytes += replay.restored_bytes
@@ -183,6 +206,26 @@ class _LogReplay:
         self.restored_bytes = 0
         self.has_diverged = self.is_disk_full = False
 
+    def recover_topic_id(self) -> bytes | None:
+        """Return the log's topic ID. That of a new log is written again if a power failure has removed it."""
+        target = self.target
+        with suppress(CorruptCheckpoint):
+            if topic_id := read_partition_metadata(self._fs, target.path):
+                return topic_id
+        if target.new_topic_id is not None and not self._is_read_only:
+            try:
+                write_partition_metadata(self._fs, target.path, target.new_topic_id)
+                self.unsynced_paths.add(os.path.join(target.path, PARTITION_METADATA))
+            except DiskFull:
+                self.is_disk_full = True
+        return target.new_topic_id
+
+    def sync(self) -> None:
+        for path in sorted(self.unsynced_paths):
+            with closing(self._fs.open(path)) as file:
+                file.sync()
+        self._fs.sync_dir(self.target.path)
+
     def add(self, entry: JournalEntry) -> None:
         first = self._first
         if (
@@ -205,20 +248,20 @@ class _LogReplay:
     def _apply(self, entry: JournalEntry) -> None:
         base_offsets = self._base_offsets or self._list_segments()
         path = os.path.join(self.target.path, segment_file_name(entry.segment_base_offset, LOG_SUFFIX))
-        if not base_offsets:
+        if not base_offsets and (self._is_read_only or self.target.new_topic_id is None):
             self.has_diverged = True
         elif self._is_read_only:
             is_expired = entry.segment_base_offset < base_offsets[0]
             self.has_diverged = not is_expired and not self._has_survived(path, entry)
             return
-        elif entry.segment_base_offset > base_offsets[-1] and not entry.position:
+        elif entry.segment_base_offset > max(base_offsets, default=-1) and not entry.position:
             self.has_diverged = self._has_later_epoch(parse_header(entry.data))
             if not self.has_diverged:
-                create_roll_marker(self._fs, self.target.path, entry.start_offset, is_required=True)
+                if base_offsets:
+                    create_roll_marker(self._fs, self.target.path, entry.start_offset, is_required=True)
                 self._fs.open(path, create=True).close()
                 base_offsets.append(entry.segment_base_offset)
         if not self.has_diverged and self._is_unflushed(entry.segment_base_offset) and not self._is_compacted(entry):
-            self.unsynced_paths.add(path)
             with closing(self._fs.open(path)) as file:
                 # An append that bypassed the journal may be lost. No later one was acknowledged in that case.
                 if entry.position <= file.size():
@@ -269,6 +312,7 @@ class _LogReplay:
         self.has_diverged = self._has_later_epoch(header) or _is_replaced(file, entry.position + start, header)
         if not self.has_diverged:
             file.write_at(entry.data[start:], entry.position + start)
+            self.unsynced_paths.add(file.path)
             self.restored_bytes += len(entry.data) - start
 
     def _has_later_epoch(self, lost: BatchHeader) -> bool:

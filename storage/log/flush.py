@@ -15,7 +15,8 @@ A writeback fsyncs the active `.log` whenever a configured number of bytes (the 
 that dirty pages do not build up. It does not cover indexes or directory entries and so does not move the recovery
 point. It is not used with direct I/O or for logs without a journal that flush on every append.
 
-A failed fsync is never retried. The kernel may have dropped the dirty pages, so the log directory goes offline.
+A failed fsync is never retried. The kernel may have dropped the dirty pages, so the log directory goes offline. It
+reports an error only once, so a flush also depends on the writebacks that run at the same time.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from contextlib import suppress
 from odradek.config.constants import LONG_MAX
 from odradek.storage.checkpoints.first_flushes import FirstFlushJournal
 from odradek.storage.checkpoints.flush_state import FlushedOffset, remove_roll_markers, write_flushed_offset
+from odradek.storage.env.disk_fs import find_disk
 from odradek.storage.env.fs import File
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.direct_writes import LogDirectWrites
@@ -123,11 +125,15 @@ class FlushPlan:
                 self._fs.sync_dir(path)
         except OSError as error:
             raise StorageFailure(f"cannot flush: {error}", path) from error
+        for writeback in self._state.writebacks:
+            writeback.ensure_succeeded()
         self._record()
 
     def _record(self) -> None:
         """Leave evidence of the flush for recovery. A failure is harmless, because the data is durable."""
         state = self._state
+        if state.first_flushes is not None:
+            state.first_flushes.on_flushed(state.tp, state.topic_id)
         if state.truncation_count != self._truncation_count:
             return
         with suppress(OSError):
@@ -171,19 +177,19 @@ class FlushPlan:
 
 
 class WritebackPlan:
-    """An fsync of one pinned `.log` file, covering the bytes below `end_position`.
+    """An fsync of a log's active, pinned `.log` file, covering its current size, `end_position`."""
 
-    Args:
-        segment: The active segment. Its current size becomes `end_position`.
-    """
+    __slots__ = ("_failure", "_file", "_lock", "_state", "end_position", "segment")
 
-    __slots__ = ("_file", "end_position", "segment")
-
-    def __init__(self, segment: LogSegment) -> None:
-        self.segment = segment
-        self.end_position = segment.log.size
-        self._file = segment.log.open()
+    def __init__(self, state: LogState) -> None:
+        self._state = state
+        self.segment = state.segments.active
+        self.end_position = self.segment.log.size
+        self._file = self.segment.log.open()
         self._file.pin()
+        self._lock = find_disk(state.fs, state.path).threads.create_lock()
+        self._failure: OSError | None = None
+        state.writebacks = (*state.writebacks, self)
 
     def run(self) -> None:
         """Fsync the file. Blocks on disk I/O; may run in any thread.
@@ -191,14 +197,24 @@ class WritebackPlan:
         Raises:
             StorageFailure: The fsync failed.
         """
-        try:
-            self._file.sync()
-        except OSError as error:
-            raise StorageFailure(f"cannot write back: {error}", self._file.path) from error
+        with self._lock:
+            try:
+                self._file.sync()
+            except OSError as error:
+                self._failure = error
+        self.ensure_succeeded()
+
+    def ensure_succeeded(self) -> None:
+        """Wait if the fsync is running, and raise StorageFailure if it has failed."""
+        with self._lock:
+            if self._failure is not None:
+                raise StorageFailure(f"cannot write back: {self._failure}", self._file.path) from self._failure
 
     def release(self) -> None:
-        """Unpin the file. Call exactly once, on the event loop thread."""
+        """Unpin the file. Call exactly once, on the event loop thread, after a failure has been handled."""
         self._file.unpin()
+        if self._failure is None or not self._state.is_closed:  # a flush may still run in the offline directory
+            self._state.writebacks = tuple(each for each in self._state.writebacks if each is not self)
 
 
 class LogDurability:
@@ -239,7 +255,9 @@ class LogDurability:
     @property
     def is_directory_durable(self) -> bool:
         """Whether the directory's name and topic ID survive a power failure. Valid only while no flush is running."""
-        return not self._state.is_parent_dir_dirty and not self._state.is_topic_id_unsynced
+        state = self._state
+        is_recorded = state.first_flushes is not None and state.first_flushes.is_new(state.tp, state.topic_id)
+        return is_recorded or not (state.is_parent_dir_dirty or state.is_topic_id_unsynced)
 
     @property
     def fully_flushed_offset(self) -> int:
@@ -422,7 +440,7 @@ class LogDurability:
             segment.start_writeback_window()
             return None
         try:
-            plan = WritebackPlan(segment)
+            plan = WritebackPlan(self._state)
         except OSError as error:
             raise StorageFailure(f"cannot open a file to write back: {error}", segment.log.path) from error
         segment.start_writeback_window()

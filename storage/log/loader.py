@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import logging
 import os.path
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
@@ -220,7 +220,6 @@ class LoadParameters(NamedTuple):
     had_clean_shutdown: bool = False
     is_recovery_point_lost: bool = False
     cleaner_offset: int | None = None  # None if the log has no cleaner checkpoint
-    synced_paths: Container[str] = ()  # the segment files and directories that were synced since the last shutdown
 
 
 def load_log(state: LogState, parameters: LoadParameters, progress: LoadProgress) -> None:
@@ -324,28 +323,15 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
             or len(state.roll_markers) < len(parse_roll_markers(files))
             or any(file.base_offset > log_end_offset for file in parsed_names.values())
         )  # they describe lost records, so they must not return after new records have taken those offsets
-        _sync_recovered_records(state, recovery_point, () if has_removed_stale_files else parameters.synced_paths)
-        # The first flush has synced the topic ID, so the next append can use the journal.
-        flushed_offset = max(recovery_point, 0 if flushed is None or flushed.is_truncated else flushed.offset)
-        state.is_topic_id_unsynced = flushed_offset <= state.segments.first().base_offset
+        if has_removed_stale_files:
+            state.fs.sync_dir(state.path)
+        # After `rewrite_unflushed`, the records can become visible, and the next append can use the journal.
+        state.is_parent_dir_dirty = state.is_topic_id_unsynced = False
         state.synced_at_load_offset = log_end_offset
     state.producers.on_high_watermark_updated(state.offsets.high_watermark)
     state.offsets.update_last_stable_offset(state.producers.first_unstable_offset)
     for segment in state.segments:
         segment.release_files()
-
-
-def _sync_recovered_records(state: LogState, recovery_point: int, synced_paths: Container[str]) -> None:
-    """Fsync the records that a killed process had not made durable, because loading makes them visible to consumers."""
-    segments = [each for each in state.segments.from_offset(recovery_point) if each.log.path not in synced_paths]
-    for segment in segments:
-        segment.log.open().sync()
-        segment.release_files()
-    if segments or state.path not in synced_paths:
-        state.fs.sync_dir(state.path)
-    if (parent := os.path.dirname(state.path)) not in synced_paths:
-        state.fs.sync_dir(parent)
-    state.is_parent_dir_dirty = False
 
 
 def _find_log_start(state: LogState, parameters: LoadParameters) -> int:

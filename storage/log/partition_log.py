@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os.path
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -114,7 +114,6 @@ class PartitionLog:
         high_watermark: int = 0,
         cleaner_offset: int | None = None,
         clean: bool = False,
-        synced_paths: Container[str] = (),
         producer_id_expiration_ms: int = DEFAULT_PRODUCER_ID_EXPIRATION_MS,
         stats: StorageStats | None = None,
         progress: LoadProgress | None = None,
@@ -130,8 +129,8 @@ class PartitionLog:
             log_start_offset: Checkpointed log start offset.
             high_watermark: Checkpointed high watermark.
             cleaner_offset: Checkpointed first dirty offset, or None if the log has no cleaner checkpoint.
-            clean: Whether the last shutdown was clean, so that recovery can be skipped.
-            synced_paths: The segment files and directories that have been synced since the last shutdown.
+            clean: Whether the last shutdown was clean, so that recovery can be skipped. Otherwise, a caller that
+                serves the log must have called `rewrite_unflushed`.
             producer_id_expiration_ms: Idle time after which a producer's state is removed.
             stats: The broker's storage counters, or None to give the log its own.
             progress: Counters that recovery updates as it runs. If given, the caller must pass them to
@@ -164,7 +163,6 @@ class PartitionLog:
             clean,
             recovery_point is None,
             cleaner_offset,
-            synced_paths,
         )
         local_progress = LoadProgress()
         try:

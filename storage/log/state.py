@@ -10,7 +10,7 @@ released.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import Final, Protocol
 
 from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogConfig
@@ -38,6 +38,13 @@ _INT32_MIN: Final = -(1 << 31)
 SMALL_SEGMENT_BYTES: Final = 8 * 1024 * 1024
 """The memory of larger segments is negligible in relation to their data."""
 SNAPSHOT_PRODUCERS_PER_MS: Final = 10
+
+
+class Writeback(Protocol):
+    """The part of WritebackPlan that a flush uses."""
+
+    def ensure_succeeded(self) -> None:
+        """Wait if the fsync is running, and raise StorageFailure if it has failed."""
 
 
 class LogState(LocalLog):
@@ -80,6 +87,7 @@ class LogState(LocalLog):
         "unsynced_files",
         "unsynced_index_offset",
         "warned_segment_base_offset",
+        "writebacks",
     )
 
     def __init__(
@@ -107,6 +115,7 @@ class LogState(LocalLog):
         self.is_topic_id_unsynced = False  # the next flush must fsync partition.metadata
         self.unsynced_files: list[str] = []  # paths of additional files for the next flush to fsync
         self.unsynced_index_offset = LONG_MAX  # flushes have skipped the index entries from this offset on
+        self.writebacks: tuple[Writeback, ...] = ()  # planned and not yet released
         self.has_journal = False  # stays set after the topic has opted out, because its entries remain
         self.synced_at_load_offset = 0  # loading has synced the batches below it, but not their indexes
         # See odradek.storage.checkpoints.flush_state.

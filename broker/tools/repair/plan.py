@@ -39,10 +39,9 @@ def replay_journals(fs: FileSystem, log_dirs: Iterable[str]) -> list[Change]:
     """
     changes = []
     for log_dir in log_dirs:
-        paths = list_journal_files(fs, log_dir)
-        for path in paths:
+        for path in list_journal_files(fs, log_dir):
             save_original(fs, path)
-        if paths and (restored_bytes := replay_journal(fs, log_dir).restored_bytes):
+        if restored_bytes := replay_journal(fs, log_dir).restored_bytes:
             changes.append(Change("restored", log_dir, f"{restored_bytes} bytes that only the journal holds"))
     return changes
 

@@ -165,7 +165,7 @@ def replay_journal(fs: FileSystem, path: str) -> JournalReplay:
     loader = _create_loader(fs, path)
     with _without_logging():
         loader.discover_logs()
-        loader.replay_journal()
+        loader.replay_journal(rewrites_logs=not isinstance(fs, OverlayFileSystem))
     if loader.failure is not None or loader.log_dir.journal_replay.postponed:
         raise loader.failure or StorageFailure("no space to replay the journal", path)
     return loader.log_dir.journal_replay

@@ -91,7 +91,7 @@ EXCLUSIVE_ACCESS = {
     "DiskStallMonitor.run_startup_step.<locals>.run": (_STORAGE, "odradek.broker.partition."),
     "LogDirLoader.discover_logs": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}dirs.log_dir."),
     "LogDirLoader.mark_in_use": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}dirs.log_dir."),
-    "LogDirLoader.replay_journal": (f"{_STORAGE}dirs.loader.",),
+    "LogDirLoader._run_replay_step": (f"{_STORAGE}dirs.loader.",),
     "LogDirLoader.run_worker": (f"{_STORAGE}dirs.loader.",),
     "LogDirCloser.run_worker": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}segment.", *_ONE_LOG),
     # A future log, between `FutureLog.begin_step` and `end_step`.

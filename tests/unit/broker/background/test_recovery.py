@@ -180,7 +180,7 @@ async def test_replayed_logs_are_synced_in_parallel_before_the_journal_is_delete
 
     startup = Startup(directory, threads=1, fs=PosixFileSystem(run_sync))
     await startup.recovery.load(lambda tp: create_config(), run_inline)
-    assert f"replayed_logs_to_sync={MIN_SYNC_THREADS}" in seen[0]
+    assert f"logs_to_sync={MIN_SYNC_THREADS}" in seen[0]
     assert any(directory.glob("*.journal")) == fails != startup.logs.dirs[0].is_online
     assert all(log.durability.is_directory_durable for log in startup.logs.logs.values())  # appends need no flush
     startup.logs.close(clean=False)
