@@ -30,10 +30,14 @@ class Generator:
         self._process = process
         self._errors = errors
 
-    def call(self, argument: float | str, on_poll: Callable[[], None] = lambda: None) -> dict[str, Any]:
-        """Run one phase and return its report, calling `on_poll` periodically. Raise if the generator fails."""
+    def begin(self, argument: float | str) -> None:
+        """Start a phase without waiting for its report."""
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.write(f"{argument}\n".encode() if isinstance(argument, str) else b"%f\n" % argument)
+
+    def call(self, argument: float | str, on_poll: Callable[[], None] = lambda: None) -> dict[str, Any]:
+        """Run one phase and return its report, calling `on_poll` periodically. Raise if the generator fails."""
+        self.begin(argument)
         for _ in range(int(TIMEOUT_S / _POLL_INTERVAL_S)):
             if select.select([self._process.stdout], [], [], _POLL_INTERVAL_S)[0]:
                 if line := self._process.stdout.readline():

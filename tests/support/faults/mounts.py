@@ -12,6 +12,8 @@ Each is an ext4 or XFS file system on a loop device backed by a memfd, so the er
 - `detach` unmounts lazily: open files keep working, and the path shows the underlying directory.
 
 `repair` remounts the file system from a writable copy of its blocks, which replays the journal.
+
+Btrfs is supported only for `count_written_bytes`.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ _ADD_SEALS, _SEAL_GROW, _SEAL_WRITE = 1033, 0x4, 0x8
 _SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, 2  # the same for ext4 and XFS
 _LOOP_MAJOR, _LOOP_GET_STATUS64, _LOOP_INFO_BYTES = 7, 0x4C05, 232
 _FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878
+_SECTOR_BYTES, _WRITTEN_SECTORS_FIELD = 512, 6
 _FILLER_NAME = ".filler"
 
 
@@ -48,8 +51,8 @@ class LoopDisk:
         self._fs_type = fs_type
         self._image = _create_memfd(size_bytes)
         self._saved_image: int | None = None  # device contents before break_device()
-        if fs_type == "xfs":
-            _run("mkfs.xfs", "-q", _fd_path(self._image))
+        if fs_type != "ext4":
+            _run(f"mkfs.{fs_type}", "-q", _fd_path(self._image))
         else:
             options = ("-E", "lazy_itable_init=0,lazy_journal_init=0,nodiscard", "-b", str(BLOCK_BYTES), "-m", "0")
             _run("mkfs.ext4", "-q", "-F", *options, "-N", str(inodes), _fd_path(self._image))
@@ -58,7 +61,7 @@ class LoopDisk:
 
     def _mount(self) -> None:
         # The mount namespace of a concurrent test may still hold the previous copy, which has the same UUID.
-        options = "loop,nouuid" if self._fs_type == "xfs" else "loop,errors=remount-ro"
+        options = {"ext4": "loop,errors=remount-ro", "xfs": "loop,nouuid", "btrfs": "loop"}[self._fs_type]
         _run("mount", "-t", self._fs_type, "-o", options, _fd_path(self._image), str(self.path))
         self._device = os.stat(self.path).st_dev
 
@@ -81,6 +84,12 @@ class LoopDisk:
     def free_bytes(self) -> int:
         status = os.statvfs(self.path)
         return status.f_bavail * status.f_frsize
+
+    def count_written_bytes(self) -> int:
+        """Sync the file system, and return the total number of bytes that have been written to its device."""
+        _run("sync", "--file-system", str(self.path))
+        device = Path(_run("findmnt", "--noheadings", "--output=SOURCE", str(self.path)).strip())
+        return _SECTOR_BYTES * int(Path("/sys/block", device.name, "stat").read_text().split()[_WRITTEN_SECTORS_FIELD])
 
     def fill(self, leave_bytes: int = 0) -> None:
         """Fill the file system until `leave_bytes` remain, or up to two blocks less."""
@@ -247,5 +256,5 @@ def _open_fd(path: Path, flags: int = os.O_RDONLY) -> Iterator[int]:
         os.close(fd)
 
 
-def _run(*command: str) -> None:
-    subprocess.run(command, check=True, capture_output=True, text=True)
+def _run(*command: str) -> str:
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
