@@ -41,12 +41,14 @@ def rewrite_file(fs: FileSystem, path: str, start: int = 0) -> None:
         # 1. Collect an error that no process has seen. It would otherwise fail the next sync, even on a healthy disk.
         with suppress(OSError):
             file.sync()
-        for chunk_start in range(start - start % CHUNK_BYTES, file.size(), CHUNK_BYTES):
+        size = file.size()
+        for chunk_start in range(start - start % CHUNK_BYTES, size, CHUNK_BYTES):
             position = max(start, chunk_start)
             data = file.read_at(chunk_start + CHUNK_BYTES - position, position)
             # 2. Evict the pages, because the file system's state for them may also assume that their write succeeded.
             fs.drop_cached(path, chunk_start, CHUNK_BYTES)
-            file.write_at(data, position)
+            if position + len(data) == size or data != bytes(CHUNK_BYTES):  # a sparse file must not grow
+                file.write_at(data, position)
         file.sync()
 
 
