@@ -118,13 +118,13 @@ class Journal:
         self._writing: _Generation | None = None  # has a write in flight
         self._active: _Generation | None = None
         self._sealed: _Generation | None = None  # its logs have yet to be flushed
-        self._reusable: JournalFile | None = None
+        self._reusable: list[JournalFile] = []  # oldest first
         # Those of the last two generations, which may have entries in a file that is reusable or being reused.
         self._flushed_partitions: tuple[set[Partition], set[Partition]] = (set(), set())
         self._checkpoint_lock = asyncio.Lock()
         self._tasks = TaskOwner("journal")
         self._is_recycling = self._is_closed = False
-        self._has_written = self._has_switched_files = False  # since the last call of `expire_entries`
+        self._has_switched_files = False  # since the last call of `expire_entries`
         self._slow_sync_count = 0
 
     # --- writes ---
@@ -192,7 +192,6 @@ class Journal:
             _flush_instead(end_offsets)
             return
         generation.end_offsets.update(end_offsets)
-        self._has_written = True
         if self._writes is None:
             self._writes = self._disk.threads.create_queue()
             self._disk.threads.start("journal", partial(_run_calls, self._writes))
@@ -218,15 +217,11 @@ class Journal:
                 self._tasks.spawn("checkpoint", self._recycle())
             if self._sealed is not None:
                 return None
-            self._has_switched_files = True
-        self._switch_files()
-        return self._active
-
-    def _switch_files(self) -> None:
-        """Seal the active file, if there is one, and begin a generation in the other file."""
-        file = JournalFile(self._fs, self._log_dir.path, self._next_generation, self._reusable)
-        self._sealed, self._active, self._reusable = self._active or self._sealed, _Generation(file), None
+            self._sealed, self._has_switched_files = active, True
+        reused = self._reusable.pop(0) if self._reusable else None
+        self._active = _Generation(JournalFile(self._fs, log_dir.path, self._next_generation, reused))
         self._next_generation += 1
+        return self._active
 
     def _write(
         self,
@@ -288,16 +283,14 @@ class Journal:
 
         A busy journal keeps its files, because growing them again would double the bytes that it writes.
         """
-        has_written, has_switched_files = self._has_written, self._has_switched_files
-        self._has_written = self._has_switched_files = False
+        has_switched_files, self._has_switched_files = self._has_switched_files, False
         with suppress(StorageFailure):  # it has been handled, and the next call tries again
-            if not has_written:
+            if self._active is None or not (self._active.position or self._writing):
                 await self.checkpoint()
             elif not has_switched_files:
                 async with self._checkpoint_lock:
                     await self._flush_sealed()
-                    if self._active is not None:
-                        self._switch_files()
+                    self._sealed, self._active = self._active, None
                     await self._flush_sealed()
 
     async def checkpoint(self) -> None:
@@ -315,8 +308,8 @@ class Journal:
             self._flushed_partitions = (set(), set())
 
     async def _delete_reusable(self) -> None:
-        file, self._reusable = self._reusable, None
-        if file is not None:
+        files, self._reusable = self._reusable, []
+        for file in files:
             await self._change_file(file.delete)
 
     async def _change_file(self, change: Callable[[], None]) -> None:
@@ -338,7 +331,7 @@ class Journal:
         if sealed is None:
             return
         flushes = map(self._flush_log, sealed.end_offsets.keys(), sealed.end_offsets.values())
-        bytes_per_log = 1 + sealed.position // max(len(sealed.end_offsets), 1)
+        bytes_per_log = 1 + sealed.position // len(sealed.end_offsets)
         concurrency = min(1 + CONCURRENT_CHECKPOINT_BYTES // bytes_per_log, MAX_CHECKPOINT_CONCURRENCY)
         is_flushed = all(await gather_inline(flushes, max_suspended=concurrency))
         while self._writing is sealed and self._is_responding():  # noqa: ASYNC110 - a stall sets no event
@@ -347,7 +340,8 @@ class Journal:
             raise self._disk.unavailable_error()
         await self._change_file(partial(sealed.file.truncate_old_frames, sealed.position))
         self._flushed_partitions = (self._flushed_partitions[1], set(sealed.end_offsets))
-        self._reusable, self._sealed = sealed.file, None
+        self._reusable.append(sealed.file)
+        self._sealed = None
 
     async def _flush_log(self, partition: Partition, end_offset: int) -> bool:
         """Return whether a log no longer needs its entries, because it is flushed, deleted or moved."""
@@ -373,9 +367,8 @@ class Journal:
         if self._timer is not None:
             self._timer.cancel()
         if self._writes is not None and not self._is_closed:
-            for file in [self._reusable, *[each.file for each in (self._sealed, self._active) if each is not None]]:
-                if file is not None:
-                    self._writes.put(file.close)
+            for file in [*self._reusable, *[each.file for each in (self._sealed, self._active) if each is not None]]:
+                self._writes.put(file.close)
             self._writes.put(None)
         self._is_closed = True
 
