@@ -11,6 +11,7 @@ import pytest
 from tests.support.brokers.log_dirs import create_in, log_dirs, move, wait_until_only_in
 from tests.support.brokers.process import BrokerProcess
 from tests.support.clients.admin import delete_records
+from tests.support.clients.metrics_scraper import scrape
 from tests.support.clients.offsets import commit, fetch_committed
 from tests.support.clients.raw_client import eventually, produce_values
 from tests.support.clients.schema_ids import register_schema
@@ -33,7 +34,7 @@ INTERNAL_TOPICS = ("__consumer_offsets", "__transaction_state", "__share_group_s
 
 
 class Node:
-    """A broker whose internal topics are on `disk`. A log's first append bypasses the journal, so tests skip it."""
+    """A broker whose internal topics are on `disk`."""
 
     def __init__(self, directory, properties: dict[str, str]) -> None:
         self.disk, self.other_path = InjectedDisk(directory / "held"), directory / "other"
@@ -189,6 +190,20 @@ def test_a_transaction_completes_only_after_its_marker_in_another_directory_is_d
         producer.send(unique, "second")
         assert node.assert_waits(lambda: producer.end(commit=True), lambda: get_state() != "CompleteCommit") == 0
     eventually(lambda: get_state() == "CompleteCommit")
+
+
+def test_the_first_records_of_new_partitions_share_their_syncs(broker_factory):
+    broker = broker_factory({"log.initial.task.delay.ms": "3600000"})
+
+    def count_syncs() -> float:
+        return sum(scrape(broker)["odradek_log_dir_sync_seconds_count"].values())
+
+    with broker.connect() as client:
+        before = count_syncs()
+        client.create_topic("t", 100)
+        response = client.request("produce", 9, **produce_values("t", dict.fromkeys(range(100), from_values("first"))))
+        assert [each.error_code for each in response.responses[0].partition_responses] == [0] * 100
+        assert 0 < count_syncs() - before < 20
 
 
 def test_a_broker_with_the_journal_switched_off_replays_it_first(broker_factory):

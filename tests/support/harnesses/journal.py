@@ -17,6 +17,7 @@ from odradek.storage.env.disk import Disk
 from odradek.storage.env.disk_fs import DiskFileSystem
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.env.threads import Threads
+from odradek.storage.types import TopicPartition
 from tests.support.formats.batches import parse_records
 from tests.support.harnesses.log_dir_moves import LogDirMoveHarness
 from tests.support.harnesses.partition_host import NODE_ID
@@ -100,6 +101,15 @@ class JournalHarness(LogDirMoveHarness):
         await self.produce(partition)
         return partition
 
+    def create_new_topic(self, name: str = "t", *, incarnation: int = 1, **config: Any) -> Partition:
+        """Create an empty partition that is listed in `first-flushes`, as a broker does."""
+        tp = TopicPartition(name, 0)
+        self.logs.set_preferred_dir(tp, self.log_dir.path)
+        partition = self.host.create(name, incarnation=incarnation, config=create_config(**config))
+        self.log_dir.record_new_logs({tp: partition.topic_id})
+        partition.acknowledgement.attach(partition.log)  # a broker creates the partition after that step
+        return partition
+
     async def produce(self, partition: Partition, count: int = 1) -> None:
         """Append distinct records, and wait for each one as acks=all does."""
         for _ in range(count):
@@ -135,6 +145,7 @@ class JournalHarness(LogDirMoveHarness):
                 for partition in partitions:
                     before, log = partition.log, logs.logs[partition.tp]
                     log.advance_high_watermark(log.log_end_offset)
+                    assert log.topic_id == before.topic_id, f"SEED={seed}"
                     assert log.log_start_offset == before.log_start_offset, f"SEED={seed}"
                     visible, recovered = parse_records(read_all(before)), parse_records(read_all(log))
                     assert recovered[: len(visible)] == visible, f"SEED={seed}"

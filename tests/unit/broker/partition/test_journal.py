@@ -15,9 +15,16 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.partition.errors import PartitionError
-from odradek.broker.partition.journal import MAX_BATCH_BYTES, MAX_BUFFER_BYTES, MAX_COMMIT_DELAY_S, SLOW_SYNC_COUNT
+from odradek.broker.partition.journal import (
+    EXPIRY_INTERVAL_FRACTION,
+    MAX_BATCH_BYTES,
+    MAX_BUFFER_BYTES,
+    MAX_COMMIT_DELAY_S,
+    MIN_GENERATION_BYTES,
+    SLOW_SYNC_COUNT,
+)
 from odradek.broker.partition.partition import MAX_VISIBILITY_WAIT_S, wait_until_visible
-from odradek.storage.journal.files import BLOCK_BYTES
+from odradek.storage.journal.files import BLOCK_BYTES, MAX_FILE_BYTES
 from odradek.storage.types import AppendOrigin
 from tests.support.harnesses.clocks import NOW_MS, advance_loop_time
 from tests.support.harnesses.journal import JournalHarness, create_config
@@ -157,6 +164,32 @@ async def test_a_topic_opts_out_and_in_under_traffic(node, seed):
     await node.produce(partition)
 
 
+# --- new logs ---
+
+
+@pytest.mark.parametrize("count", [1, 8])
+async def test_the_first_records_of_a_new_log_need_no_flush(node, count):
+    node.hold_flushes()
+    partitions = [node.create_new_topic(name, segment_bytes=SEGMENT_BYTES) for name in "tu"]
+    for partition in partitions:
+        await node.produce(partition, count)
+    node.logs.write_checkpoints("replication-offset-checkpoint", "recovery-point-offset-checkpoint")
+    node.check_power_failures(*partitions)
+    await node.release()
+    await node.checkpoints.flush_and_checkpoint()
+    assert not (node.paths[0] / "first-flushes").exists()
+    node.check_power_failures(*partitions)
+
+
+async def test_a_new_log_gets_no_records_of_a_deleted_one_that_was_never_flushed(node):
+    node.hold_flushes()
+    await node.produce(node.create_new_topic(), 3)
+    node.host.delete("t")
+    partition = node.create_new_topic(incarnation=2)
+    await node.produce(partition)
+    node.check_power_failures(partition)
+
+
 # --- appends that the journal cannot take ---
 
 
@@ -257,6 +290,50 @@ async def test_every_step_of_a_checkpoint_under_traffic_is_safe(node):
         await settle()
         node.check_power_failures(quiet, busy)
     await checkpoint
+
+
+async def test_a_busy_journal_overwrites_its_files_without_growing_them(node):
+    partition, inodes, written_zeros = await node.create_topic(), set(), []
+    for _ in range(6):
+        sizes = sum(path.stat().st_size for path in node.list_files())
+        await node.produce(partition, 10)
+        written_zeros.append(sum(path.stat().st_size for path in node.list_files()) - sizes)
+        await node.journal.expire_entries()
+        inodes.update((path.stat().st_ino, node.crash_fs.find(str(path)).durable.size) for path in node.list_files())
+        node.check_power_failures(partition)
+    assert len(inodes) == 1 and written_zeros[1:] == [0] * 5
+    await node.journal.expire_entries()
+    assert not node.list_files()
+
+
+async def test_a_file_is_reused_once_it_is_large_enough_for_its_logs(node):
+    partition = await node.create_topic()
+    node.log_dir.disk.journal_file_bytes = MAX_FILE_BYTES
+    for _ in range(5 * MIN_GENERATION_BYTES // MAX_BATCH_BYTES):
+        node.append(partition, bytes(MAX_BATCH_BYTES // 2))
+        await node.wait_for_acknowledgement(partition)
+        await settle()
+    assert [path.stat().st_size // MIN_GENERATION_BYTES for path in node.list_files()] in ([0, 1], [1, 0], [1, 1])
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_a_record_leaves_a_busy_journal_within_two_checkpoint_intervals(node, seed):
+    rng, partition, values = random.Random(seed), await node.create_topic(), []
+    node.log_dir.disk.journal_file_bytes = 8 * BLOCK_BYTES
+    calls = int(2 / EXPIRY_INTERVAL_FRACTION) - 1  # the last period is left for the flushes
+    for period in range(20):
+        values.append(b"period %d;" % period)
+        for _ in range(rng.choice((1, 2, 7, 9, 12))):
+            node.append(partition, values[-1])
+            await node.wait_for_acknowledgement(partition)
+        is_busy = rng.random() < 0.5  # a write then begins the next generation before the flush has ended
+        expiry = asyncio.create_task(node.journal.expire_entries())
+        await node.produce(partition, is_busy)
+        await expiry
+        content = b"".join(path.read_bytes() for path in node.list_files())
+        assert not [value for value in values[: 1 - calls] if value in content]
+        assert len(node.list_files()) <= 2
+    node.check_power_failures(partition)
 
 
 async def test_an_idle_journal_does_no_io(node):

@@ -1,13 +1,16 @@
-"""Tests that non-regular files neither block file operations nor appear as empty files."""
+"""Tests for synced writes, and that non-regular files neither block file operations nor appear as empty files."""
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from odradek import _platform
 from odradek.storage.env.posix import PosixFileSystem
 from tests.support.runner.descriptors import list_descriptors
 
@@ -63,3 +66,19 @@ def test_write_file_replaces_content_and_read_follows_symlink(tmp_path: Path) ->
     for content in (b"longer content", b"short", b""):
         fs.write_file(path, content)
         assert fs.read_file(str(link)) == content
+
+
+@pytest.mark.parametrize("code", [None, errno.ENOTSUP, errno.ENOSPC])
+def test_write_and_sync_uses_two_calls_only_if_one_is_unsupported_or_finds_no_space(tmp_path, monkeypatch, code):
+    def write_synced(fd: int, data: bytes, position: int) -> None:
+        if code is not None:
+            raise OSError(code, "injected")
+        os.pwrite(fd, data, position)
+
+    synced = []
+    monkeypatch.setattr(_platform, "write_synced", write_synced)
+    monkeypatch.setattr(_platform, "fdatasync", synced.append)
+    (path := tmp_path / "file").write_bytes(b"old data")
+    with closing(PosixFileSystem().open(str(path))) as file:
+        file.write_and_sync(b"new", 0)
+    assert path.read_bytes() == b"new data" and len(synced) == (code is not None)

@@ -143,6 +143,22 @@ def test_a_failed_sync_during_replay_keeps_the_journal(directory):
     assert read_files(directory, "*.journal")
 
 
+async def test_a_log_whose_records_are_only_in_the_journal_is_no_unused_duplicate(tmp_path):
+    node = JournalHarness(tmp_path)
+    node.hold_flushes()
+    await node.produce(node.create_new_topic(), 2)
+    node.crash_fs.write_crash_image(str(tmp_path / "crashed"), None)
+    await node.close()
+    unused, used = tmp_path / "crashed/b", tmp_path / "crashed/a"
+    (unused / "t-0").mkdir()
+    (unused / f"t-0/{0:020}.log").touch()
+    logs = LogManager(PosixFileSystem(), ManualClock(), SeededRng(1), [str(unused), str(used)])
+    logs.open_dirs(NODE_ID)
+    logs.load_all(lambda tp: create_config())
+    assert read_offsets(logs.logs[TP]) == [0, 1]
+    logs.close(clean=False)
+
+
 @pytest.mark.parametrize("has_expired_segment", [False, True])
 def test_a_stale_journal_is_deleted_if_nothing_was_lost(directory, caplog, has_expired_segment):
     [path] = directory.glob("*.journal")

@@ -1,5 +1,8 @@
 """Writeback fsyncs the `.log` after every N appended bytes (a window) without moving the recovery point."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor, wait
+
 import pytest
 
 from odradek.storage.env.posix import PosixFile
@@ -114,3 +117,25 @@ def test_failed_writeback_reports_path(open_log, monkeypatch):
         plan.run()
     assert exc_info.value.path.startswith(log.path)
     plan.release()
+
+
+def test_a_flush_fails_if_a_writeback_has_taken_its_error(open_log, monkeypatch, tmp_path):
+    log, is_syncing, may_fail = open_log(writeback_window_bytes=1), threading.Event(), threading.Event()
+    append(log)
+    writeback, flush = log.durability.plan_writeback(), log.durability.plan_flush()
+
+    def sync(file: PosixFile) -> None:
+        if not is_syncing.is_set():  # Linux reports an error to only one of the two
+            is_syncing.set()
+            assert may_fail.wait(10)
+            raise OSError("injected")
+
+    monkeypatch.setattr(PosixFile, "sync", sync)
+    with ThreadPoolExecutor() as pool:
+        results = [pool.submit(writeback.run)]
+        assert is_syncing.wait(10)
+        results.append(pool.submit(flush.run))
+        wait(results, 0.05)  # gives the flush time to finish first
+        may_fail.set()
+    assert all(isinstance(result.exception(), StorageFailure) for result in results)
+    assert not (tmp_path / "t-0/flushed-offset").exists()
