@@ -330,6 +330,7 @@ class LogDirLoader:
             is_recovery_point_lost=RECOVERY_POINT_CHECKPOINT in self.log_dir.unreadable_checkpoints,
             # The checkpoint of a future log is still in the directory of its source.
             cleaner_offset=self.cleaner_offsets.get(tp, 0 if is_future else None),
+            is_rewritten=not self.had_clean_shutdown,
         )
 
     def run_worker(self, progress: LoadProgress) -> None:
@@ -504,6 +505,7 @@ class LogFactory:
             high_watermark=parameters.high_watermark,
             cleaner_offset=parameters.cleaner_offset,
             clean=parameters.had_clean_shutdown,
+            is_rewritten=parameters.is_rewritten,
             producer_id_expiration_ms=self.producer_id_expiration_ms,
             progress=progress,
         )

@@ -220,6 +220,7 @@ class LoadParameters(NamedTuple):
     had_clean_shutdown: bool = False
     is_recovery_point_lost: bool = False
     cleaner_offset: int | None = None  # None if the log has no cleaner checkpoint
+    is_rewritten: bool = False  # `rewrite_unflushed` has run, and the parent directory has been synced
 
 
 def load_log(state: LogState, parameters: LoadParameters, progress: LoadProgress) -> None:
@@ -317,7 +318,8 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         # The crashed process may not have fsynced its directory entries, so the next flush must.
         state.is_dir_dirty = state.is_parent_dir_dirty = True
         state.is_topic_id_unsynced = True
-    if (state.config.flushes_every_append or state.config.journal_enable) and recovery_point < log_end_offset:
+    needs_durable_records = state.config.flushes_every_append or state.config.journal_enable
+    if parameters.is_rewritten and needs_durable_records and recovery_point < log_end_offset:
         has_removed_stale_files = (
             state.epochs.version > 0
             or len(state.roll_markers) < len(parse_roll_markers(files))
@@ -325,7 +327,7 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         )  # they describe lost records, so they must not return after new records have taken those offsets
         if has_removed_stale_files:
             state.fs.sync_dir(state.path)
-        # After `rewrite_unflushed`, the records can become visible, and the next append can use the journal.
+        # The records are durable, so they can become visible, and the next append can use the journal.
         state.is_parent_dir_dirty = state.is_topic_id_unsynced = False
         state.synced_at_load_offset = log_end_offset
     state.producers.on_high_watermark_updated(state.offsets.high_watermark)

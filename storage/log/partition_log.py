@@ -114,6 +114,7 @@ class PartitionLog:
         high_watermark: int = 0,
         cleaner_offset: int | None = None,
         clean: bool = False,
+        is_rewritten: bool = False,
         producer_id_expiration_ms: int = DEFAULT_PRODUCER_ID_EXPIRATION_MS,
         stats: StorageStats | None = None,
         progress: LoadProgress | None = None,
@@ -129,8 +130,8 @@ class PartitionLog:
             log_start_offset: Checkpointed log start offset.
             high_watermark: Checkpointed high watermark.
             cleaner_offset: Checkpointed first dirty offset, or None if the log has no cleaner checkpoint.
-            clean: Whether the last shutdown was clean, so that recovery can be skipped. Otherwise, a caller that
-                serves the log must have called `rewrite_unflushed`.
+            clean: Whether the last shutdown was clean, so that recovery can be skipped.
+            is_rewritten: Whether the caller has run `rewrite_unflushed` and synced the parent directory.
             producer_id_expiration_ms: Idle time after which a producer's state is removed.
             stats: The broker's storage counters, or None to give the log its own.
             progress: Counters that recovery updates as it runs. If given, the caller must pass them to
@@ -163,6 +164,7 @@ class PartitionLog:
             clean,
             recovery_point is None,
             cleaner_offset,
+            is_rewritten,
         )
         local_progress = LoadProgress()
         try:
