@@ -21,7 +21,8 @@ SHORT_CONSTANTS = {
 }
 
 RESTARTS = ("kill", "restart", "move", "wiped-disk")
-CRASHES = (*RESTARTS, "kill-at-file-operation", "power-failure", "power-failure-after-response", "torn-append")
+POWER_FAILURES = ("power-failure", "power-failure-after-response", "torn-append")
+CRASHES = (*RESTARTS, *POWER_FAILURES, "kill-at-file-operation", "write-error")
 UPLOAD_FAULTS = (*RESTARTS, "kill-at-store-write", "damaged-pack-copies", "torn-snapshots")
 OUTAGES = (*RESTARTS, "power-failure-after-response", "failover", "pause", "client", "flaky-peer")
 

@@ -86,6 +86,11 @@ class Node:
     def is_running(self) -> bool:
         return self.process is not None and self.process.is_alive
 
+    @property
+    def has_met_disk_error(self) -> bool:
+        """Whether the running process has received EIO, and a disk fault is still in progress."""
+        return self.disk_fault_count > 0 and any(disk.last_failure_s >= self.changed_s for disk in self.disks)
+
     def now_ms(self) -> int:
         return self.simulation.now_ms() + self.clock_offset_ms + self.clock_error_ms
 
@@ -97,11 +102,15 @@ class Node:
         """End all processes without informing their peers, and lose or tear unsynced writes."""
         self.simulation.network.down_hosts.add(self.host)
         self.process.kill()
+        self.report_lost_writes()
+        for disk in self.disks:
+            disk.lose_power()
+
+    def report_lost_writes(self) -> None:
+        """Notify the workloads of a power failure, or of an event that loses unsynced writes like one."""
         self.power_failure_s = self.simulation.now_s
         while self.on_power_failure:
             self.on_power_failure.pop()()
-        for disk in self.disks:
-            disk.lose_power()
 
     def power_on(self) -> None:
         """Reconnect the machine to the network. This does not start the broker."""
@@ -120,6 +129,10 @@ class Node:
     def _on_exit(self) -> None:
         self.is_started = self._is_terminating = False
         self.changed_s = self.simulation.now_s
+        for disk in self.disks:
+            if disk.dropped_paths:  # the process had the only copy of their evicted pages
+                disk.dropped_paths.clear()
+                self.report_lost_writes()
 
     def terminate(self) -> None:
         """Request a graceful shutdown, like SIGTERM."""

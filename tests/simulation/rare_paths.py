@@ -63,6 +63,8 @@ REQUIRED_COUNTS = (
     "snapshots: cluster restored",
     "streams-group: group deleted",
     "streams-group: source topic recreated",
+    "write-error: evicted before recovery",
+    "write-error: recovered without a remount",
 )
 
 

@@ -46,6 +46,8 @@ class Supervisor(Check):
                 raise Violation(f"{event.source} logged an unexpected failure: {event.text}")
             if event.text.startswith("keeping a journal"):  # no fault damages synced data
                 raise Violation(f"{event.source} has rejected its own journal: {event.text}")
+            if event.text.startswith("log is damaged"):
+                raise Violation(f"{event.source} has lost records that it had flushed: {event.text}")
             if event.text.startswith("process exited status=1"):
                 self._check_exit(event)
         self._checked_count = len(events)

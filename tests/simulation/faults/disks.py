@@ -10,6 +10,11 @@ from tests.simulation.plugins import Fault
 from tests.simulation.runtime.disk import BLOCK_BYTES, Disk
 
 
+def has_gone_offline(node: Node, disk: Disk, since_s: float) -> bool:
+    message = f"log directory offline dir={disk.path}"
+    return any(event.time_s >= since_s and event.text.startswith(message) for event in node.simulation.timeline.events)
+
+
 class DiskFault(Fault):
     """A fault that does not control the process, so that the broker can also start, stop and crash during it."""
 
@@ -38,8 +43,8 @@ class DiskFault(Fault):
     async def restart_if_offline(self, node: Node, disk: Disk, since_s: float) -> None:
         """Restart the broker as an operator would, if it has reported the directory as offline since a time."""
         await self.simulation.wait_until(lambda: node.is_started or not node.is_running, 600, f"{node.name} starts")
-        process, message = node.process, f"log directory offline dir={disk.path}"
-        if any(event.time_s >= since_s and event.text.startswith(message) for event in self.simulation.timeline.events):
+        process = node.process
+        if has_gone_offline(node, disk, since_s):
             self.count("restart to bring a log directory back")
             while process.is_alive:
                 if not node.is_held and node.is_started:
@@ -106,7 +111,7 @@ class FullDisk(DiskFault):
 
 
 class FailingDisk(DiskFault):
-    """Operations fail with EIO. The data that the disk has accepted stays intact."""
+    """Operations fail with EIO. A failed sync loses its pages, and the data that the disk has accepted stays intact."""
 
     name = "failing-disk"
     weight = 0.5

@@ -143,20 +143,20 @@ class KillAtStoreWrite(NodeFault):
         await self.hold()
 
 
-class _LosesUnsyncedWrites(Fault):
+class LosesUnsyncedWrites(Fault):
     def draw_properties(self) -> dict[str, object]:
         is_needed = any(workload.needs_durability for workload in self.scenario.workloads)
         return self.scenario.get_power_failure_settings() if is_needed else {}
 
 
-class PowerFailure(_Crash, _LosesUnsyncedWrites):
+class PowerFailure(_Crash, LosesUnsyncedWrites):
     name = "power-failure"
 
     def crash(self, node: Node) -> None:
         node.power_off()
 
 
-class PowerFailureAfterResponse(NodeFault, _LosesUnsyncedWrites):
+class PowerFailureAfterResponse(NodeFault, LosesUnsyncedWrites):
     """A machine loses power just after it has acknowledged a change, before a later fsync can hide a missing one.
 
     A single node depends on its disks and restarts quickly, so it loses power several times in a row.
@@ -225,7 +225,7 @@ class PowerFailureDuringSync(PowerFailureAfterResponse):
         node.power_on()
 
 
-class TornAppend(NodeFault, _LosesUnsyncedWrites):
+class TornAppend(NodeFault, LosesUnsyncedWrites):
     """A single node loses power between an append and its fsync, a few times in a row."""
 
     name = "torn-append"
@@ -259,7 +259,7 @@ class TornAppend(NodeFault, _LosesUnsyncedWrites):
         node.power_off()
 
 
-class SitePowerFailure(_LosesUnsyncedWrites):
+class SitePowerFailure(LosesUnsyncedWrites):
     """All brokers that no other fault controls lose power at the same moment."""
 
     name = "site-power-failure"

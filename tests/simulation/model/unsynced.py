@@ -54,14 +54,14 @@ class UnsyncedWrite:
     def _poll(self) -> None:
         if self.may_be_lost:
             return
-        now_s = self._simulation.now_s
-        if not self._node.is_started or now_s < self._scenario.last_sync_fault_s + RETRY_DELAY_S:
+        now_s, node = self._simulation.now_s, self._node
+        if not node.is_started or node.has_met_disk_error or now_s < self._scenario.last_sync_fault_s + RETRY_DELAY_S:
             self._deadline_s = now_s + self._window_s  # a killed process leaves the write in the page cache
         if now_s < self._deadline_s:
             asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._poll)
         else:
             self.is_durable = True
-            self._node.on_power_failure.remove(self._lose)
+            node.on_power_failure.remove(self._lose)
 
     async def wait(self) -> bool:
         """Wait until the outcome is known, and return whether the write is durable."""

@@ -2,6 +2,13 @@
 
 The files are real, because the broker passes their descriptors to system calls. Everything else is simulated: the
 duration of operations, modification times, free space, locks, the page cache, and what survives a power failure.
+
+A real file is the page cache, and `Inode.durable` is the disk. A failed writeback has the same effects as on Linux:
+
+- The pages become clean and keep their data, so a later sync succeeds without writing them.
+- One sync of each open descriptor reports the error. A descriptor that is opened later reports it only if none has yet.
+- A write to such a page makes the whole page dirty again.
+- An eviction or a power failure replaces the page with the disk's content, which is zeros for appended data.
 """
 
 from __future__ import annotations
@@ -11,19 +18,20 @@ import math
 import os
 import random
 import shutil
-from collections.abc import Callable, Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from odradek import _platform
 from odradek.broker.network import prefetch
 from odradek.storage.env.fs import Buffer, DiskSpace
 from odradek.storage.env.posix import PosixFile, PosixFileSystem
 from tests.simulation.runtime.kernel import NS_PER_S, Kernel, Process, WaitQueue, build_os_error
-from tests.support.sim.crash_fs import CrashFS, Directory, Entry, Inode
+from tests.support.sim.crash_fs import Content, CrashFS, Directory, Entry, Inode
 
-BLOCK_BYTES = 4096
+BLOCK_BYTES = PAGE_BYTES = 4096
 MAX_CACHED_OPERATION_S = 20e-6
 TOTAL_LOSS_PROBABILITY = 0.5
 """The probability that a power failure keeps none of the unsynced changes."""
@@ -46,6 +54,7 @@ class Disk:
         failing_operations: The names of the operations that fail with EIO.
         last_failure_s: When an operation last failed with EIO.
         last_delay_s: When an operation last began while the disk was slow.
+        dropped_paths: The files whose failed pages the broker has evicted, until it writes to them again.
         lock_owner: The process that has locked the directory.
         on_change: Called with the name and path of each operation that changes the disk, before it has any effect.
     """
@@ -63,8 +72,10 @@ class Disk:
         self.hang_count = 0
         self.failing_operations: list[str] = []
         self.last_failure_s = self.last_delay_s = -math.inf
+        self.dropped_paths: set[str] = set()
         self.lock_owner: Process | None = None
         self.on_change: list[Callable[[str, str], None]] = []
+        self._owner_at_failure: Process | None = None  # at the last failed writeback
         self._kernel = kernel
         self._rng = rng
         self._waiters = WaitQueue(kernel)
@@ -93,8 +104,11 @@ class Disk:
         if self.hang_count:
             self._waiters.wait_until(lambda: not self.hang_count)
         if operation in self.failing_operations:
-            self.last_failure_s = self._kernel.now_ns / NS_PER_S
-            raise build_os_error(errno.EIO)
+            self.raise_io_error()
+
+    def raise_io_error(self) -> NoReturn:
+        self.last_failure_s = self._kernel.now_ns / NS_PER_S
+        raise build_os_error(errno.EIO)
 
     def sync(self, entry: Entry, path: str) -> None:
         """Make the changes durable that precede this call."""
@@ -142,8 +156,49 @@ class Disk:
         if len(inode.pending) >= MAX_PENDING_CHANGES:
             inode.sync()
         inode.pending.append((kind, position, data))
+        if kind == "write":
+            inode.failed_pages = inode.failed_pages.difference(_list_pages(position, len(data)))
+        else:
+            inode.failed_pages = inode.failed_pages.intersection(_list_pages(0, position))
         inode.mtime_ms = self.now_ms()
         self.set_allocation(inode, (max if kind == "write" else min)(inode.allocated_bytes, position + len(data)))
+
+    def list_files(self) -> Iterator[tuple[str, Inode]]:
+        return _walk(self.path, self.files.find(self.path))
+
+    def fail_writeback(self, inode: Inode, probability: float = 1.0) -> None:
+        """Mark a file's dirty pages clean. Each fails to reach the disk with a probability, but the size is stored."""
+        changes, cached = inode.pending.copy(), inode.durable.copy()
+        cached.apply(changes)
+        dirty = {page for kind, position, data in changes if data for page in _list_pages(position, len(data))}
+        inode.pending[:] = [("truncate", position, b"") for kind, position, _ in changes if kind == "truncate"]
+        inode.pending.append(("truncate", cached.size, b""))
+        for page in sorted(dirty.intersection(_list_pages(0, cached.size))):
+            if self._rng.random() < probability:
+                inode.failed_pages |= {page}
+            else:
+                inode.pending.append(("write", page * PAGE_BYTES, _read_page(cached, page)))
+        inode.sync()
+        inode.error_count, inode.is_error_unseen = inode.error_count + 1, True
+        self._owner_at_failure = self.lock_owner or self._owner_at_failure
+
+    def evict(self, path: str, inode: Inode, position: int = 0, size: int = sys.maxsize) -> bool:
+        """Evict the clean pages that a range covers completely, and return whether that has discarded a failed write.
+
+        Failed pages stay until the broker that ran during the failure has ended. It would otherwise serve zeros
+        before it learns of the error, which no broker can prevent.
+        """
+        inode.is_cached = inode.is_cached and bool(inode.pending)
+        pages = {page for page in inode.failed_pages if 0 <= page * PAGE_BYTES - position <= size - PAGE_BYTES}
+        if not pages or (self._owner_at_failure is not None and self._owner_at_failure.is_alive):
+            return False
+        stored = inode.durable.copy()
+        stored.apply(inode.pending)
+        with open(path, "r+b") as file:
+            for page in pages:
+                os.pwrite(file.fileno(), _read_page(stored, page), page * PAGE_BYTES)
+        inode.failed_pages -= pages
+        return True
 
     def lose_power(self) -> None:
         """Keep none or a random part of the unsynced changes. The machine's processes must be dead."""
@@ -151,22 +206,34 @@ class Disk:
             _discard_unsynced(self.files.find(self.path))
         self.files.lose_power(self._rng)
         self.used_bytes = 0
-        self._mount(self.files.find(self.path))
-
-    def _mount(self, directory: Directory) -> None:
-        for entry in directory.current.values():
-            if isinstance(entry, Directory):
-                self._mount(entry)
-            else:
-                size = max(entry.allocated_bytes, len(entry.durable.data))
-                entry.reference_count, entry.allocated_bytes = 1, 0
-                self.set_allocation(entry, size)
+        for _, inode in self.list_files():
+            size = max(inode.allocated_bytes, len(inode.durable.data))
+            inode.reference_count, inode.allocated_bytes = 1, 0
+            inode.failed_pages, inode.is_error_unseen = frozenset(), False
+            self.set_allocation(inode, size)
 
     def wipe(self) -> None:
         """Replace the disk with an empty one. The machine's processes must be dead."""
         shutil.rmtree(self.path)
         os.mkdir(self.path)
         self.files, self.used_bytes = CrashFS(self.path), 0
+
+
+def _walk(path: str, entry: Entry) -> Iterator[tuple[str, Inode]]:
+    if isinstance(entry, Inode):
+        yield path, entry
+    else:
+        for name, child in entry.current.items():
+            yield from _walk(f"{path}/{name}", child)
+
+
+def _list_pages(position: int, size: int) -> range:
+    return range(position // PAGE_BYTES, math.ceil((position + size) / PAGE_BYTES))
+
+
+def _read_page(content: Content, page: int) -> bytes:
+    start, end = page * PAGE_BYTES, min((page + 1) * PAGE_BYTES, content.size)
+    return bytes(content.data[start:end]).ljust(end - start, b"\0")
 
 
 def _discard_unsynced(entry: Entry) -> None:
@@ -179,11 +246,12 @@ def _discard_unsynced(entry: Entry) -> None:
 class SimulatedFile(PosixFile):
     """An open file. Its operations wait before they use the descriptor, so they fail if it is closed meanwhile."""
 
-    __slots__ = ("_disk", "_inode", "_process")
+    __slots__ = ("_disk", "_inode", "_process", "_seen_error_count")
 
     def attach(self, disk: Disk, inode: Inode, process: Process) -> None:
         self._disk, self._inode, self._process = _descriptors[self.fd] = disk, inode, process
         inode.reference_count += 1
+        self._seen_error_count = 0 if inode.is_error_unseen else inode.error_count
 
     def read_at(self, size: int, position: int) -> bytes:
         self._disk.begin_read(self._inode)
@@ -210,7 +278,12 @@ class SimulatedFile(PosixFile):
         disk.begin_change("write", self.path)
         if fitting := data[: max(self._inode.allocated_bytes + disk.free_bytes - position, 0)]:
             os.pwrite(self.fd, fitting, position)
-            disk.record(self._inode, "write", position, fitting)
+            start, dirty, pages = position, fitting, _list_pages(position, len(fitting))
+            if not self._inode.failed_pages.isdisjoint(pages):
+                start = pages.start * PAGE_BYTES
+                dirty = os.pread(self.fd, len(pages) * PAGE_BYTES, start)
+            disk.record(self._inode, "write", start, dirty)
+            disk.dropped_paths.discard(self.path)
         if len(fitting) < len(data):
             raise build_os_error(errno.ENOSPC)
 
@@ -227,7 +300,17 @@ class SimulatedFile(PosixFile):
     def sync(self) -> None:
         if self.fd < 0:
             raise build_os_error(errno.EBADF)
-        self._run_sync(lambda _: self._disk.sync(self._inode, self.path), self.fd, self.path)
+        self._run_sync(self._sync, self.fd, self.path)
+
+    def _sync(self, _fd: int) -> None:
+        disk, inode = self._disk, self._inode
+        try:
+            disk.sync(inode, self.path)
+        except OSError:
+            disk.fail_writeback(inode)
+        if self._seen_error_count != inode.error_count:
+            self._seen_error_count, inode.is_error_unseen = inode.error_count, False
+            disk.raise_io_error()
 
     def write_and_sync(self, data: Buffer, position: int) -> None:
         self.write_at(data, position)
@@ -369,8 +452,8 @@ class SimulatedFileSystem(PosixFileSystem):
     def drop_cached(self, path: str, position: int, size: int) -> None:
         disk = self._get_disk(path)
         disk.begin_read()
-        if (inode := disk.files.find(path)) is not None and not inode.pending:
-            inode.is_cached = False
+        if (inode := disk.files.find(path)) is not None and disk.evict(path, inode, position, size):
+            disk.dropped_paths.add(path)
 
     def space(self, path: str) -> DiskSpace:
         self._find(path)

@@ -65,6 +65,9 @@ class Inode:
     allocated_bytes: int = 0
     reference_count: int = 1  # its name and its open descriptors
     is_cached: bool = True
+    failed_pages: frozenset[int] = frozenset()  # clean in the page cache, although they have not reached the disk
+    error_count: int = 0  # of failed writebacks
+    is_error_unseen: bool = False
 
     def sync(self, last: tuple[str, int, bytes] | None = None) -> None:
         """Make the pending changes durable, up to and including `last` if it is given."""
