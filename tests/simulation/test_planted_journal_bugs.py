@@ -1,14 +1,17 @@
-"""Power failures with the default durability settings reveal bugs that are planted in the journal."""
+"""Power failures and write errors with the default durability settings reveal bugs that are planted in the journal."""
 
 from __future__ import annotations
 
 import os.path
 from collections.abc import Callable
+from contextlib import closing
 
 import pytest
 
 from odradek.broker.partition import journal
 from odradek.broker.partition.journal import Journal
+from odradek.storage.checkpoints import rewrite
+from odradek.storage.env.fs import FileSystem
 from odradek.storage.journal import files, replay
 from odradek.storage.journal.files import JournalReader
 from tests.simulation.runner import REAL_TIMEOUT_S
@@ -53,18 +56,27 @@ def leave_offset_commits_in_the_buffer() -> None:
     journal.MAX_DELAY_S = 60
 
 
+def trust_the_page_cache() -> None:
+    def sync_file(fs: FileSystem, path: str, start: int = 0) -> None:
+        with closing(fs.open(path)) as file:
+            file.sync()
+
+    rewrite.rewrite_file = sync_file
+
+
 BUGS = [
     (acknowledge_when_the_write_starts, "journal", "has lost the durable offsets"),
     (checkpoint_without_flushing, "journal", "has lost the durable offsets"),
     (replay_by_topic_name, "journal", "has records of a deleted topic|has lost the durable|rejected its own journal"),
     (leave_offset_commits_in_the_buffer, "consumer-group", "had been overwritten"),
+    (trust_the_page_cache, "journal", "has lost the durable offsets"),
 ]
+SPECIFIC_FAULTS = {acknowledge_when_the_write_starts: "power-failure-during-sync", trust_the_page_cache: "write-error"}
 
 
 @pytest.mark.parametrize(("plant", "workload", "violation"), [pytest.param(*bug, id=bug[0].__name__) for bug in BUGS])
 def test_a_planted_bug_is_found(
     find_bug: Callable[..., None], plant: Callable[[], None], workload: str, violation: str
 ) -> None:
-    needs_slow_sync = plant is acknowledge_when_the_write_starts
-    faults = ["power-failure-during-sync" if needs_slow_sync else "power-failure-after-response"]
+    faults = [SPECIFIC_FAULTS.get(plant, "power-failure-after-response")]
     find_bug(plant, Options(0, [workload], faults, 2 * SHORT_DURATION_S, ["journal"]), violation)
