@@ -33,7 +33,7 @@ from odradek.config.constants import MIN_DISK_BUDGET_BYTES
 from odradek.config.views import LogManagerConfig
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.env.disk import MAX_EMERGENCY_BYTES
+from odradek.storage.env.disk import MAX_EMERGENCY_BYTES, Disk, PastStall
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.env.io_queue import MAX_QUEUED_BYTES
 from odradek.storage.errors import StorageFailure
@@ -262,8 +262,8 @@ class LogDirMonitor:
 class DiskStallMonitor:
     """The broker's only detector of disk stalls. It also starts and stops the I/O queues of the isolated disks.
 
-    A disk that is not isolated is only marked as overdue, for health checks and metrics. The broker cannot work without
-    it, so requests keep waiting. Nothing is logged, because the output may go to the same disk.
+    A disk that is not isolated is only marked as overdue, for the log, health checks and metrics. The broker cannot
+    work without it, so requests keep waiting.
 
     Args:
         partitions: Notified when a disk's state changes.
@@ -347,14 +347,12 @@ class DiskStallMonitor:
         interval_s = STALL_CHECK_INTERVAL_S if self._queues else self._timeout_s / 5  # a report is not urgent
         self._timer = asyncio.get_running_loop().call_later(interval_s, self._check)
         for disk in self._disks:
-            disk.is_overdue = disk.tracker.blocked_seconds >= self._timeout_s
+            self._update_overdue(disk)
         for log_dir, queue in self._queues.items():
             disk, seconds = log_dir.disk, log_dir.disk.tracker.blocked_seconds
             was_stalled, disk.is_stalled = disk.is_stalled, disk.is_overdue
             if disk.is_stalled and not was_stalled:
                 logger.warning("log directory stalled dir=%s blocked_s=%.1f", log_dir.path, seconds)
-            elif was_stalled and not disk.is_stalled:
-                logger.info("log directory responds again dir=%s", log_dir.path)
             if not self._has_started:
                 if queue.is_abandoned or seconds >= self._startup_timeout_s or (self.is_stopping and disk.is_stalled):
                     queue.abandon()
@@ -372,3 +370,15 @@ class DiskStallMonitor:
             if self.is_stopping and disk.is_blocked:
                 self._partitions.handle_log_dir_failure(log_dir, disk.unavailable_error())
                 self._executors.abandon(log_dir.disk)
+
+    def _update_overdue(self, disk: Disk) -> None:
+        """Report the start and the end of a stall. Only the end is noticed if the stall has blocked the event loop."""
+        seconds = disk.tracker.blocked_seconds
+        was_overdue, disk.is_overdue = disk.is_overdue, seconds >= self._timeout_s
+        if disk.is_overdue:
+            if not was_overdue and disk.queue is None:  # in a thread, because the output may go to the same disk
+                message = "log directory is slow or not responding dir=%s blocked_s=%.1f"
+                disk.threads.start("stall-warning", partial(logger.warning, message, disk.path, seconds))
+        elif (seconds := disk.tracker.pop_longest_seconds()) >= self._timeout_s:
+            disk.past_stalls.append(PastStall(disk.threads.monotonic_s(), seconds))
+            logger.warning("log directory responds again dir=%s blocked_s=%.1f", disk.path, seconds)

@@ -10,11 +10,12 @@ from __future__ import annotations
 import errno
 import os
 import sys
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from odradek.storage.env.held_files import HeldFiles
 from odradek.storage.env.io_queue import IoQueue
@@ -27,9 +28,17 @@ MAX_EMERGENCY_BYTES: Final = 16 * 1024 * 1024
 EMERGENCY_STEP_BYTES: Final = 128 * 1024
 STALL_POLL_INTERVAL_S: Final = 0.025
 MIN_CALL_TIMEOUT_S: Final = 0.5
+MAX_PAST_STALLS: Final = 1_000
 BUDGET_STEPS: Final = 20
 _BLOCK_BYTES: Final = 4096
 _METADATA_LOG: Final = "/__cluster_metadata-0"
+
+
+class PastStall(NamedTuple):
+    """A period in which a disk was overdue: its end in monotonic time, and the duration of its longest operation."""
+
+    end_s: float
+    duration_s: float
 
 
 class DiskBudget:
@@ -90,6 +99,7 @@ class Disk:
         self.held_files: HeldFiles | None = None  # set during a backup
         self.is_overdue = False  # an operation has exceeded the stall timeout; written by the stall monitor
         self.is_stalled = False  # overdue and isolated, so that work fails or skips the disk instead of waiting
+        self.past_stalls: deque[PastStall] = deque(maxlen=MAX_PAST_STALLS)  # written by the stall monitor
         self.lock_path = ""  # this, `dir_lock` and `posix` are set once the directory is locked
         self.dir_lock: PosixLock | None = None
         self.posix: PosixFileSystem | None = None

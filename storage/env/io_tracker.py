@@ -16,6 +16,7 @@ class IoTracker:
         self._get_thread_id: Callable[[], Any] = threads.current_id
         self._monotonic_s: Callable[[], Any] = threads.monotonic_s
         self._starts: dict[Any, Any] = {}  # by thread
+        self._longest_s: Any = 0.0
 
     @property
     def blocked_seconds(self) -> float:
@@ -23,13 +24,20 @@ class IoTracker:
         starts = self._starts.copy()
         return float(self._monotonic_s() - min(starts.values())) if starts else 0.0
 
+    def pop_longest_seconds(self) -> float:
+        """Return the duration of the longest operation that has ended since the previous call."""
+        seconds, self._longest_s = self._longest_s, 0.0
+        return float(seconds)
+
     def track(self, operation: Callable[..., Any], *arguments: Any) -> Any:
         """Return `operation(*arguments)`, and include it in `blocked_seconds`. Nested calls count as part of it."""
         thread = self._get_thread_id()
         if thread in self._starts:
             return operation(*arguments)
-        self._starts[thread] = self._monotonic_s()
+        self._starts[thread] = start_s = self._monotonic_s()
         try:
             return operation(*arguments)
         finally:
+            if (seconds := self._monotonic_s() - start_s) > self._longest_s:
+                self._longest_s = seconds
             del self._starts[thread]

@@ -1,5 +1,6 @@
 """A broker reports that its only disk hangs, and still observes the shutdown timeout."""
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -7,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.brokers.process import BrokerFactory, is_reference_run
+from tests.support.clients import cli
 from tests.support.clients.raw_client import eventually
 from tests.support.faults.hanging_file import RESPONDS_MARKER, environment_hanging_on
 from tests.support.formats import batches
@@ -14,7 +16,7 @@ from tests.support.formats import batches
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek-specific process behaviour")
 
 
-def test_hung_disk_is_reported_until_it_responds(broker_factory: BrokerFactory, tmp_path: Path) -> None:
+def test_hung_disk_is_reported_during_and_after_the_stall(broker_factory: BrokerFactory, tmp_path: Path) -> None:
     broker = broker_factory({"odradek.log.dir.stall.timeout.ms": "500", "log.segment.bytes": str(1 << 20)})
     with broker.connect() as client:
         client.create_topic("t")
@@ -35,12 +37,19 @@ def test_hung_disk_is_reported_until_it_responds(broker_factory: BrokerFactory, 
         eventually(lambda: f"{metric} 1" in broker.http_get("/metrics"))
         eventually(lambda: "is slow or not responding" in broker.http_get("/"))
         assert "is not responding" in broker.http_get("/healthz")
+        eventually(lambda: "log directory is slow or not responding" in broker.log_text())
         with broker.connect() as producer:
             producer.append("t", batches.from_values("not rejected"))
         (shim / RESPONDS_MARKER).touch()
         _, response = client.receive("list_offsets", 1)
     assert response.topics[0].partitions[0].offset == 0
     eventually(lambda: f"{metric} 0" in broker.http_get("/metrics"))
+    url = f"http://{broker.host}:{broker.http_port}"
+    checks = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)["checks"]
+    warnings = {
+        each["name"] for each in checks if each["level"] != "ok" and f"{broker.data_directory} " in each["detail"]
+    }
+    assert warnings == {"disk", "problem"}, checks
 
 
 def test_shutdown_that_waits_for_the_disk_ends_and_loses_nothing(broker_factory: BrokerFactory, tmp_path: Path) -> None:

@@ -44,7 +44,7 @@ NEXT_STEPS = {
     "compiled": "Install Odradek again with a C compiler and the Python headers.",
     "secured": "See the guide “Run in production”.",
 }
-DISK_PROBLEMS = ("log_dir_offline", "disk_stalled", "disk_full", "low_disk", "disk_fills_soon")
+DISK_PROBLEMS = ("log_dir_offline", "disk_stalled", "slow_disk", "disk_full", "low_disk", "disk_fills_soon")
 
 
 class Level(IntEnum):

@@ -144,7 +144,7 @@ class Deployment:
         simulation = self._simulation
         nodes = [node for node in simulation.nodes if node.is_started and node not in self._down_since_s]
         overdue = [node for node, since_s in self._down_since_s.items() if simulation.now_s > since_s + BROKER_REPORT_S]
-        if not nodes or (issues := await _read_issues(self._rng.choice(nodes))) is None:
+        if not nodes or (issues := await read_issues(self._rng.choice(nodes))) is None:
             return
         subjects = [self._find_subject(issue) for issue in issues]
         for node in overdue:
@@ -170,7 +170,7 @@ class Deployment:
         return issue["group_id"] or issue["topic"] or ""
 
 
-async def _read_issues(node: Node) -> list[dict[str, Any]] | None:
+async def read_issues(node: Node) -> list[dict[str, Any]] | None:
     """Call the route /status.json on a broker's event loop. Return None if the broker stops meanwhile."""
     loop, path, bodies = asyncio.get_running_loop(), "/status.json", asyncio.Queue[bytes]()
     [route] = (route for route in node.broker._monitoring.routes if route.path == path)

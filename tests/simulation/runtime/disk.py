@@ -300,7 +300,7 @@ class SimulatedFile(PosixFile):
     def sync(self) -> None:
         if self.fd < 0:
             raise build_os_error(errno.EBADF)
-        self._run_sync(self._sync, self.fd, self.path)
+        self.track(self._run_sync, self._sync, self.fd, self.path)
 
     def _sync(self, _fd: int) -> None:
         disk, inode = self._disk, self._inode

@@ -15,7 +15,7 @@ from odradek.broker.monitoring.damage import find_damaged_partitions
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
 from odradek.broker.web.console.diagnosis.disks import BUDGET_EXHAUSTED, describe_disk_usage
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, get_visibility
-from odradek.broker.web.console.formatting import format_partitions, format_time_until, pluralize
+from odradek.broker.web.console.formatting import format_duration, format_partitions, format_time_until, pluralize
 from odradek.broker.web.console.model import (
     BrokerHealth,
     BrokerInfo,
@@ -26,6 +26,7 @@ from odradek.broker.web.console.model import (
 )
 from odradek.broker.web.server import HttpUser
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
+from odradek.storage.env.disk import Disk
 from odradek.storage.env.fs import DiskSpace
 
 SAMPLES_PER_MINUTE = 12
@@ -36,6 +37,7 @@ LOW_BUDGETED_SPACE_RATIO = 0.05
 DAY_MS = 86_400_000
 CERTIFICATE_WARNING_MS = 14 * DAY_MS
 FENCING_WARNING_SECONDS = 16 * 60
+STALL_WARNING_SECONDS = 3_600
 
 DIAGNOSED_ISSUES: ContextVar[tuple[HttpUser, Sequence[HealthIssue]]] = ContextVar("diagnosed_issues")
 """The user of the current request, and the result of the checks that must be awaited (`cluster_health`)."""
@@ -136,6 +138,18 @@ def _check_log_dirs(components: MonitoredComponents) -> Iterator[Finding]:
         elif free_ratio < (LOW_DISK_SPACE_RATIO if log_dir.disk.budget is None else LOW_BUDGETED_SPACE_RATIO):
             message = f"Log directory {log_dir.path} has {free_ratio:.0%} free space"
             yield Finding(Problem.LOW_DISK, message, Visibility.CLUSTER, explanation=explanation)
+        yield from _check_past_stalls(log_dir.disk)
+
+
+def _check_past_stalls(disk: Disk) -> Iterator[Finding]:
+    now_s = disk.threads.monotonic_s()
+    if stalls := [stall for stall in disk.past_stalls if now_s - stall.end_s < STALL_WARNING_SECONDS]:
+        message = (
+            f"Log directory {disk.path} stalled {pluralize(len(stalls), 'time')} in the last hour, for up to "
+            f"{max(stall.duration_s for stall in stalls):.1f} s. The last stall ended "
+            f"{format_duration(now_s - stalls[-1].end_s)} ago"
+        )
+        yield Finding(Problem.SLOW_DISK, message, Visibility.CLUSTER)
 
 
 def _explain_low_space(components: MonitoredComponents, path: str, space: DiskSpace) -> Explanation:
