@@ -30,13 +30,11 @@ from odradek.protocol.records.batch import (
     PREFIX_SIZE,
     BatchHeader,
     header_from_fields,
-    parse_header,
 )
-from odradek.protocol.records.builder import assemble_batch
+from odradek.protocol.records.builder import build_placeholder
 from odradek.protocol.records.compression import CompressionType
 from odradek.protocol.records.control import parse_marker
 from odradek.protocol.records.errors import RecordsError
-from odradek.protocol.records.key_value import build_key_value_batch
 from odradek.storage.errors import CorruptRecord, InvalidRecord, StorageError
 from odradek.storage.log.append import BatchSet
 from odradek.storage.log.partition_log import PartitionLog
@@ -240,10 +238,7 @@ class MirrorLogs:
             raise InvalidRecord(f"offset {offset} is too large")
         if offset > log.log_end_offset:
             self._admit_roll(log, HEADER_SIZE, offset, -1)
-            template = build_key_value_batch(
-                [(None, None, None)], timestamp=-1, base_offset=offset - 1, leader_epoch=log.latest_epoch
-            )
-            partition.append_copied(assemble_batch(parse_header(template)._replace(record_count=0), b""))
+            partition.append_copied(build_placeholder(1, base_offset=offset - 1, leader_epoch=log.latest_epoch))
 
     async def advance_log_starts(self, offsets: Mapping[Partition, int]) -> None:
         """Advance log start offsets, whatever the cleanup policy. The caller must repeat those that stay lower.

@@ -188,14 +188,16 @@ class MirrorPartition:
         """Compare the first batch that the source has returned with the last local one, or raise Divergence."""
         log, end_offset = self.local.log, self.end_offset
         if header.base_offset < end_offset:  # otherwise compaction has removed it
-            if self.last_batch is not None:
+            is_placeholder = not header.record_count and header.max_timestamp < 0  # the source has lost the batch
+            if self.last_batch is not None and not is_placeholder:
                 is_same = is_same_batch(header, self.last_batch)
             else:
                 epoch = -1 if log.log_start_offset == end_offset else log.epoch_for_offset(end_offset - 1)
                 is_same = header.next_offset == end_offset and epoch in (-1, header.partition_leader_epoch)
             if not is_same:
                 raise self.truncated(f"its batch at offset {header.base_offset} differs from the copy")
-            self.last_batch = header
+            if not is_placeholder:
+                self.last_batch = header
         self.phase = Phase.COPYING
 
     def truncated(self, evidence: str) -> Divergence:

@@ -120,6 +120,12 @@ def assemble_batch(header: BatchHeader, payload: bytes | bytearray | memoryview)
     return batch
 
 
+def build_placeholder(offset_count: int, *, base_offset: int = 0, leader_epoch: int = 0) -> bytearray:
+    """Return an empty batch that stands for offsets without records, like those that compaction leaves."""
+    header = BatchHeader(base_offset, 0, leader_epoch, MAGIC_V2, 0, 0, offset_count - 1, -1, -1, -1, -1, -1, 0)
+    return assemble_batch(header, b"")
+
+
 def encode_record(
     offset_delta: int,
     timestamp_delta: int,

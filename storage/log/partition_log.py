@@ -489,7 +489,7 @@ class PartitionLog:
             min_one_batch: Whether to return the first batch even if it exceeds `max_bytes`.
 
         Returns:
-            A possibly empty result. The caller must release its region.
+            A possibly empty result, such as OFFSET_GAP. The caller must release its region.
 
         Raises:
             OffsetOutOfRange: start_offset is outside [log_start_offset, log_end_offset].

@@ -37,6 +37,8 @@ class FetchDataInfo:
 
 
 EMPTY_FETCH_DATA: Final = FetchDataInfo(None, 0, -1, False)
+OFFSET_GAP: Final = FetchDataInfo(None, 0, -1, False)
+"""The result if no batch has any of the requested offsets, for example because the last batches are damaged."""
 
 
 class LogReader:
@@ -71,7 +73,7 @@ class LogReader:
             state.ensure_local(start_offset)
             location = self._locate(start_offset)
             if location is None:
-                return EMPTY_FETCH_DATA
+                return OFFSET_GAP
         segment, position = location
         max_position = segment.log.size if max_offset >= log_end_offset else self._max_position(segment, max_offset)
         end_position = max_position
@@ -81,7 +83,8 @@ class LogReader:
         if is_size_limited:
             end_position = min(end_position, segment.locate_end(position, max_bytes, min_one_batch=min_one_batch))
         if end_position <= position:
-            return EMPTY_FETCH_DATA
+            is_gap = max_position <= position and segment.log.base_offset_at(position) >= max_offset
+            return OFFSET_GAP if is_gap else EMPTY_FETCH_DATA
         is_end_cached = end_position == max_position < segment.log.size  # by `_max_position`
         if not is_end_cached:
             self._cache_end_position(segment, end_position, log_end_offset)

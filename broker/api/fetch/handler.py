@@ -4,6 +4,7 @@
   adds diverging epochs. v13 adds topic ids and v16 node endpoints. The replica fields of v17 and v18 are ignored.
 - Records are sent as file regions and are never read here. Only whole batches are returned, whereas Kafka may truncate
   the last one.
+- If only damaged or missing batches remain below the end offset, an empty batch moves the consumer to that offset.
 - On a topic with delivery.mode=scheduled, a batch is hidden until it is due, that is, until its timestamp has passed. A
   read stops at the first hidden batch (the delivery watermark). The reported high watermark and last stable offset are
   unaffected. A delayed fetch completes once enough data is due.
@@ -74,6 +75,7 @@ from odradek.protocol.messages.fetch import (
     NodeEndpoint,
     PartitionData,
 )
+from odradek.protocol.records.builder import build_placeholder
 from odradek.storage.delivery.watermark import ScanBudget
 from odradek.storage.errors import (
     CheckPending,
@@ -83,7 +85,7 @@ from odradek.storage.errors import (
     StorageError,
     StorageFailure,
 )
-from odradek.storage.log.reader import FetchDataInfo
+from odradek.storage.log.reader import OFFSET_GAP, FetchDataInfo
 from odradek.storage.segment.region import MemoryRegion
 
 if TYPE_CHECKING:
@@ -579,7 +581,11 @@ class _FetchReader:
         """Read from the local log into `result`. Return None if the aborted transactions are not known yet."""
         log = partition.log
         records = log.read(offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=not self.bytes_read)
-        if records.size:
+        if records is OFFSET_GAP and not self._is_debugging:  # the console reports the gap instead
+            batch = build_placeholder(1, base_offset=max_offset - 1, leader_epoch=log.epoch_for_offset(max_offset - 1))
+            result.records = MemoryRegion(bytes(batch), 0)
+            self.bytes_read += len(batch)
+        elif records.size:
             result.records = records.region
         if self._includes_aborted:
             result.aborted_transactions = []

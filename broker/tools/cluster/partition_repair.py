@@ -29,9 +29,9 @@ from odradek.broker.tools.cluster.salvage import (
 from odradek.broker.tools.cluster.transaction_log import TransactionLogReader
 from odradek.broker.tools.cluster.verifier import Damage
 from odradek.broker.tools.inventory import DAMAGE, Progress
-from odradek.broker.tools.repair.log import build_placeholder
 from odradek.broker.tools.repair.plan import Change
 from odradek.protocol.records.batch import LOG_OVERHEAD, MAGIC_V2, patch_offset_and_epoch
+from odradek.protocol.records.builder import build_placeholder
 from odradek.storage.log.cluster_state import encode_stored_state
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment, TopicIdPartition

@@ -23,7 +23,7 @@ from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.broker.tools.verify.records import RecordChecker
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import CODEC_MASK, MAGIC_V2, BatchHeader, parse_header, patch_offset_and_epoch
-from odradek.protocol.records.builder import assemble_batch, build_batch, encode_record
+from odradek.protocol.records.builder import assemble_batch, build_batch, build_placeholder, encode_record
 from odradek.protocol.records.control import build_marker
 from odradek.protocol.records.record import iter_records
 from odradek.protocol.stored.cluster import NoOpRecord
@@ -485,11 +485,6 @@ def list_marked_segments(fs: FileSystem, directory: str) -> set[int]:
 
 def _list_dir(fs: FileSystem, directory: str) -> list[DirEntry]:
     return fs.list_dir(directory) if fs.exists(directory) else []
-
-
-def build_placeholder(offset_count: int) -> bytearray:
-    """Return an empty batch that stands for lost offsets."""
-    return assemble_batch(BatchHeader(0, 0, 0, MAGIC_V2, 0, 0, offset_count - 1, -1, -1, -1, -1, -1, 0), b"")
 
 
 def _without_records(header: BatchHeader, data: bytes, offsets: list[int]) -> bytes:
