@@ -51,7 +51,7 @@ def test_password_is_not_sent_to_another_host_without_tls(secure_broker: SecureB
 
 @pytest.mark.parametrize(
     ("host", "data_access", "is_allowed"),
-    [("0.0.0.0", "auto", False), ("0.0.0.0", "open", True), ("127.0.0.1", "disabled", False)],
+    [("0.0.0.0", "auto", False), ("0.0.0.0", "open", True)],
 )
 def test_unsecured_broker_applies_its_rules_for_records(
     broker_factory: BrokerFactory, tmp_path: Path, host: str, data_access: str, is_allowed: bool

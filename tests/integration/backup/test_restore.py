@@ -23,7 +23,7 @@ from tests.support.brokers.log_dirs import create_in, log_dirs, new_directories,
 from tests.support.brokers.process import BrokerFactory, BrokerProcess, BrokerStartupError
 from tests.support.clients import cli
 from tests.support.clients.admin import delete_records, describe_configs
-from tests.support.clients.backups import back_up, restore
+from tests.support.clients.backups import BALLAST, back_up, fill_ballast, pause_backup, restore, try_backup
 from tests.support.clients.metrics_scraper import scrape
 from tests.support.clients.offsets import commit, fetch_committed
 from tests.support.clients.raw_client import eventually
@@ -110,6 +110,20 @@ def test_all_state_is_restored_and_no_id_is_reused(broker_factory: BrokerFactory
     assert " WARNING " not in copy.log_text()
 
 
+def test_records_that_follow_the_cut_are_not_copied(broker_factory: BrokerFactory, tmp_path: Path) -> None:
+    broker, path = broker_factory(), tmp_path / "backup.tar"
+    with broker.connect() as client:
+        client.create_topic(BALLAST)
+        fill_ballast(client)
+        client.create_topic("t")
+        client.append("t", batches.from_values("before"))
+        stored = client.fetch("t", 0).records
+        with pause_backup(broker) as backup:
+            client.append("t", batches.from_values("after"))
+            backup.finish(path)
+    assert read_members(path.read_bytes())[SEGMENT] == stored
+
+
 def test_two_restores_of_a_restored_broker_get_different_ids() -> None:
     def restore_at(image: MetadataImage, time_s: int) -> MetadataImage:
         _, record = skip_used_ids(image, time_s * 1000)
@@ -175,6 +189,11 @@ def test_directories_are_kept_or_merged(broker_factory: BrokerFactory, tmp_path:
         with copy.connect() as client:
             assert [client.end_offset("t", partition) for partition in (0, 1)] == [2, 2]
             assert list(replica_locations(client, "t", 0)) == [str(copy.log_directories[-1])]
+
+
+def test_backup_needs_access_to_records(broker_factory: BrokerFactory, tmp_path: Path) -> None:
+    result = try_backup(broker_factory({"odradek.http.data.access": "disabled"}), tmp_path / "backup.tar")
+    assert result.returncode == 1 and "odradek.http.data.access" in result.stderr
 
 
 def test_time_of_the_last_stored_backup_survives_a_restart(broker_factory: BrokerFactory, tmp_path: Path) -> None:

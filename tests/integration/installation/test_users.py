@@ -183,3 +183,16 @@ def test_a_rejected_command_changes_nothing(server: Server, command: str) -> Non
     assert server.run("users", *command.split()).code == 1
     assert server.run("users", "list", "--json") == before and not before.code
     assert [path.read_text() for path in Path().iterdir()] == ["bootstrap.servers=another:9092\n"]
+
+
+def test_no_acl_grants_a_backup(server: Server) -> None:
+    assert not server.run("users", "create", "operator").code
+    everything = ("--operation", "All", "--cluster", "--topic", "*", "--group", "*", "--transactional-id", "*")
+    assert not server.run("acls", "--add", "--allow-principal", "User:operator", *everything).code
+    url = read_property_file(str(server.directory / "admin.properties"))["odradek.url"]
+    result = cli.run_unchecked(
+        "backup", "create", "backup.tar", "--url", url, "--command-config", "operator.properties"
+    )
+    assert result.code == 1 and "super.users" in result.err and not Path("backup.tar").exists()
+    assert not server.run("backup", "create", "backup.tar").code
+    assert not server.run("users", "delete", "operator").code

@@ -96,6 +96,7 @@ class MemoryLog:
         self.max_batch_bytes = 1_048_588
         self._next_offsets: dict[int, int] = {}
         self.verifications: list[VerificationGuard | None] = []  # The guard passed to each append.
+        self.needs_syncs: list[bool] = []  # Whether each append must wait for the journal.
 
     async def open(self, partition: int, is_cancelled: Callable[[], bool]) -> None:
         await self.lease.wait()
@@ -111,6 +112,7 @@ class MemoryLog:
         self, partition: int, batch: bytearray, verification: VerificationGuard | None = None, needs_sync: bool = True
     ) -> MaybeAwaitable[int]:
         self.verifications.append(verification)
+        self.needs_syncs.append(needs_sync)
         if self.stall is not None:
             return then(self.stall.wait(), lambda _: self._store(partition, batch))
         return then(asyncio.sleep(0) if self.is_slow else None, lambda _: self._store(partition, batch))

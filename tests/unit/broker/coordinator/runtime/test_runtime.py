@@ -115,6 +115,21 @@ async def test_queued_batchable_operations_share_one_batch() -> None:
     assert runtime.get_shard(0).offsets == list(range(100))
 
 
+@pytest.mark.parametrize("needs_syncs", [(False, False), (False, True), (True, False), (True, True)])
+async def test_shared_batch_is_synced_if_any_of_its_operations_needs_it(needs_syncs: tuple[bool, bool]) -> None:
+    log = MemoryLog()
+    log.stall = asyncio.Event()
+    runtime = make_runtime(log)
+    runtime.load([0])
+    records = [CoordinatorRecord(b"k", b"v")]
+    results = [CoordinatorResult(None, records, needs_sync=each) for each in (False, *needs_syncs)]
+    writes = [asyncio.ensure_future(runtime.execute(0, Mock(return_value=each), is_batchable=True)) for each in results]
+    await settle()
+    log.stall.set()
+    await asyncio.gather(*writes)
+    assert log.needs_syncs == [False, True in needs_syncs]
+
+
 async def test_command_that_is_submitted_during_a_write_follows_it() -> None:
     runtime = make_runtime(MemoryLog())
     runtime.load([0])
