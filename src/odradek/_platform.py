@@ -43,6 +43,8 @@ EUCLEAN: int = getattr(errno, "EUCLEAN", errno.EIO)
 
 # --- reads, writes and durability ---
 
+_SYNC_FILE_RANGE_WAIT_BEFORE = 1
+
 if hasattr(os, "pwritev"):
     preadv: Callable[[int, Sequence[memoryview], int], int] = os.preadv
     pwritev: Callable[[int, Sequence[bytes | bytearray | memoryview], int], int] = os.pwritev
@@ -98,6 +100,19 @@ def write_synced(fd: int, data: bytes | bytearray | memoryview, position: int) -
     flag: int = getattr(os, "RWF_DSYNC", 0) if sys.platform == "linux" else 0
     if not flag or os.pwritev(fd, (data,), position, flag) != len(data):
         raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
+
+
+def take_write_error(fd: int) -> bool:
+    """Return whether a writeback of a file has failed without being reported, so that no fsync reports it.
+
+    Unlike an fsync, this does not flush the disk's cache. It returns False except on Linux.
+    """
+    if (sync_file_range := _linux_function("sync_file_range")) is None:
+        return False
+    import ctypes
+
+    has_failed = sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), _SYNC_FILE_RANGE_WAIT_BEFORE)
+    return bool(has_failed) and ctypes.get_errno() in (errno.EIO, errno.ENOSPC)
 
 
 # --- file locks ---

@@ -76,17 +76,17 @@ def rewrite_unflushed(fs: FileSystem, directory: str, recovery_point: int = 0) -
         for name, file in files.items()
         if file.extension == LOG_SUFFIX and file.base_offset in segments
     }
-    if not has_new_files and recovery_point >= flushed_offset and set(starts.values()) == {None}:
-        return
+    is_flushed = not has_new_files and recovery_point >= flushed_offset and set(starts.values()) == {None}
     for name, (base_offset, extension, _) in files.items():
         path = os.path.join(directory, name)
         if base_offset not in segments or (extension == SNAPSHOT_SUFFIX and base_offset < flushed_offset):
             continue
         if extension in (INDEX_SUFFIX, TIME_INDEX_SUFFIX) and base_offset == segments[-1]:
-            fs.unlink(path)  # recovery rebuilds these large, sparse files, and a new file has no unreported error
-            with suppress(DiskFull):
-                fs.write_file(path, b"", sync=False)
-        elif (start := starts.get(name, 0)) is not None:
+            if not is_flushed or fs.take_write_error(path):  # closing an index changes it, even after its flush
+                fs.unlink(path)  # recovery rebuilds these large, sparse files, and a new file has no unreported error
+                with suppress(DiskFull):
+                    fs.write_file(path, b"", sync=False)
+        elif not is_flushed and (start := starts.get(name, 0)) is not None:
             rewrite_file(fs, path, start)
     if PARTITION_METADATA in names and flushed_offset <= min(base_offsets, default=flushed_offset):
         rewrite_file(fs, os.path.join(directory, PARTITION_METADATA))

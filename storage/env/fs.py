@@ -319,6 +319,10 @@ class FileSystem(Protocol):
         """
         ...
 
+    def take_write_error(self, path: str) -> bool:
+        """Return whether a writeback of a file has failed without being reported, and reset that error."""
+        ...
+
     def drop_cached(self, path: str, position: int, size: int) -> None:
         """Evict the clean pages of a byte range from the page cache.
 

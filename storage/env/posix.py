@@ -444,6 +444,11 @@ class PosixFileSystem:
         finally:
             os.close(fd)
 
+    def take_write_error(self, path: str) -> bool:
+        """Return whether a writeback of a file has failed without being reported, and reset that error."""
+        with closing(self.open(path, writable=False)) as file:
+            return _platform.take_write_error(file.fd)
+
     def drop_cached(self, path: str, position: int, size: int) -> None:
         """Evict the clean pages of a byte range from the page cache.
 

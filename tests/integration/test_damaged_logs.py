@@ -241,10 +241,21 @@ def test_kafka_ignores_the_quarantine(broker, tmp_path):
     assert set(broker.data_directory.glob("*/quarantine/*")) == files
 
 
+def test_partition_that_is_emptied_before_its_first_flush_is_restored_from_the_journal(broker):
+    with start(broker) as client:
+        client.create_topic("t")
+        client.append("t", batches.from_values("a", "b"))
+    broker.kill()
+    shutil.rmtree(directory := partition_dir(broker, "t"))
+    directory.mkdir()
+    with start(broker, "t") as client:
+        assert [record.value for record in batches.parse_records(client.fetch_all("t"))] == [b"a", b"b"]
+
+
 def test_partition_that_is_emptied_before_its_first_checkpoint_stays_offline_until_repaired(broker):
     broker.properties |= {"log.flush.interval.messages": "1", "log.flush.offset.checkpoint.interval.ms": "3600000"}
     with start(broker) as client:
-        client.create_topic("t")
+        client.create_topic("t", **{"journal.enable": "false"})
         client.append("t", batches.from_values("a", "b"))
     broker.kill()
     directory = partition_dir(broker, "t")

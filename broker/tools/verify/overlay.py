@@ -242,6 +242,10 @@ class OverlayFileSystem:
     def sync_dir(self, path: str) -> None:
         """Do nothing."""
 
+    def take_write_error(self, path: str) -> bool:
+        """Return False, because the broker must still see the error."""
+        return False
+
     def drop_cached(self, path: str, position: int, size: int) -> None:
         """Do nothing."""
 

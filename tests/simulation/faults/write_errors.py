@@ -43,11 +43,8 @@ class WriteError(NodeFault, LosesUnsyncedWrites):
         node.disk_fault_end_s = self.simulation.now_s
         if has_failed_pages:
             self.count("write-error: recovered without a remount")
-        # Recovery does not sync the indexes of a flushed log. Their unseen error would take the directory offline at
-        # an unknown later time, which is safe but needs an operator. Only a reboot clears it.
-        needs_reboot = any(inode.is_error_unseen and path.endswith("index") for path, inode in disk.list_files())
-        await asyncio.sleep(0 if needs_reboot else 0.01 * 200 ** rng.random())
-        if not needs_reboot and rng.random() < 0.5:
+        await asyncio.sleep(0.01 * 200 ** rng.random())
+        if rng.random() < 0.5:
             self._evict(disk)
         else:
             self.record(f"{node.name} loses power")

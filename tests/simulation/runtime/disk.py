@@ -449,6 +449,11 @@ class SimulatedFileSystem(PosixFileSystem):
             directory = self._find(path)
             self._run_sync(lambda _: self._get_disk(path).sync(directory, path), -1, path)
 
+    def take_write_error(self, path: str) -> bool:
+        inode = self._find(path)
+        has_error, inode.is_error_unseen = inode.is_error_unseen, False
+        return has_error
+
     def drop_cached(self, path: str, position: int, size: int) -> None:
         disk = self._get_disk(path)
         disk.begin_read()

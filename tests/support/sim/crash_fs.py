@@ -347,6 +347,9 @@ class CrashFS:
         self.record_mutation(lambda: None)
         directory.sync()
 
+    def take_write_error(self, path: str) -> bool:
+        return False
+
     def drop_cached(self, path: str, position: int, size: int) -> None:
         self.ensure_alive()
         self._real.drop_cached(path, position, size)

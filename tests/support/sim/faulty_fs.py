@@ -190,6 +190,9 @@ class FaultyFS:
     def sync_dir(self, path: str) -> None:
         self.run("sync_dir", path, lambda: self._real.sync_dir(path))
 
+    def take_write_error(self, path: str) -> bool:
+        return False
+
     def drop_cached(self, path: str, position: int, size: int) -> None:
         self._real.drop_cached(path, position, size)
 
