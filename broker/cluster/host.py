@@ -681,7 +681,7 @@ class ClusterHosting:
 def _get_own_end_offset(slot: _Slot) -> int:
     """Return the log end offset if this writer may have appended records, and otherwise 0."""
     owned = slot.owned
-    if owned is None or not owned.partition.acknowledgement.is_replicated:
+    if owned is None or owned.partition.leader_epoch < 0:  # `_serve` sets its first epoch
         return 0
     return owned.partition.log.log_end_offset
 

@@ -22,8 +22,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
-from typing import Any, Final, Generic, Protocol, TypeVar, cast
+from typing import Any, Final, Generic, Literal, Protocol, TypeVar, cast
 
+from odradek.broker.partition.errors import ProduceTimeout
 from odradek.broker.partition.purgatory import PartitionWatcher
 from odradek.config.constants import LONG_MAX
 from odradek.storage.env.disk import Disk
@@ -32,7 +33,11 @@ from odradek.storage.log.partition_log import PartitionLog
 
 ACKS_ALL: Final = -1
 ACKS_ONE: Final = 1
+PENDING: Final = "pending"
+DONE: Final = "done"
 _NO_OFFSET: Final = -1
+
+AppendStatus = Literal["pending", "done"] | Exception
 
 
 class AcknowledgementListener(Hashable, Protocol):
@@ -40,6 +45,9 @@ class AcknowledgementListener(Hashable, Protocol):
 
     def on_records_stored(self) -> None:
         """Expose and acknowledge the records whose write, flush or commit has completed."""
+
+    def check_replicas(self, end_offset: int, acks: int) -> AppendStatus:
+        """Return whether an append has reached enough replicas under this broker's leadership."""
 
 
 class _NoListener:
@@ -110,8 +118,8 @@ class Acknowledgement(Generic[P_contra]):
 
     Attributes:
         durable_offset: The records below it survive a power failure.
-        is_replicated: Whether commits outlive this broker. They then replace flushes and the ISR, and still complete
-            after a demotion.
+        unawaited_end_offset: The end of the latest append whose response does not wait for the journal.
+        acknowledged_offset: The end of the latest append that was acknowledged before its local write.
         waiters: The requests that are woken at any progress or failure. They add and remove themselves.
         failure: Why the pending appends will never be acknowledged.
     """
@@ -121,10 +129,9 @@ class Acknowledgement(Generic[P_contra]):
         self._log = log
         self._background_io = background_io
         self._wal: PartitionWal[P_contra] | None = None
-        self.is_replicated = False
         self.waiters: dict[PartitionWatcher, None] = {}
         self.failure: Exception | None = None
-        self.durable_offset = 0
+        self.durable_offset = self.unawaited_end_offset = self.acknowledged_offset = 0
         self._first_queued_offset = _NO_OFFSET  # the first record that an isolated disk has yet to write
         self._first_deferred_offset = _NO_OFFSET  # the log tracks this too, but forgets it when its directory fails
         self._first_required_offset = _NO_OFFSET  # from here on, even acks=1 waits until ...
@@ -145,23 +152,16 @@ class Acknowledgement(Generic[P_contra]):
         log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_writeback_due)
         self.reconfigure()
 
-    def attach_replicated_wal(self, wal: PartitionWal[P_contra]) -> None:
-        """Treat the log's records as committed, and hold all later ones until `wal` has committed them."""
-        self._wal, self.is_replicated = wal, True
-        self.durable_offset = self._requested_offset = self._log.log_end_offset
-
     def reconfigure(self) -> None:
         """Apply the log's current config."""
         log = self._log
-        config = log.config
-        self._has_flush_policy = config.has_flush_policy
-        if not self.is_replicated:
-            journal = self._background_io.get_journal(log.disk) if config.journal_enable else None
-            if journal is not self._wal and self.durable_offset < log.log_end_offset:
-                self.flush_instead_of_commit(log.log_end_offset)
-            if journal is not None:
-                log.durability.require_roll_markers()
-            self._wal = journal
+        self._has_flush_policy = log.config.has_flush_policy
+        journal = self._background_io.get_journal(log.disk) if log.config.journal_enable else None
+        if journal is not self._wal and self.durable_offset < log.log_end_offset:
+            self.flush_instead_of_commit(log.log_end_offset)
+        if journal is not None:
+            log.durability.require_roll_markers()
+        self._wal = journal
         self._background_io.schedule_timed_flush(self._partition)
 
     def detach(self) -> None:
@@ -183,13 +183,13 @@ class Acknowledgement(Generic[P_contra]):
 
     # --- appends ---
 
-    def on_append(self, batch: Buffer, base_offset: int, end_offset: int, *, is_urgent: bool) -> None:
+    def on_append(self, batch: Buffer, base_offset: int, end_offset: int, acks: int, *, is_urgent: bool) -> None:
         """Start the I/O that an append requires. See `PartitionWal.append` for the arguments.
 
         Args:
             is_urgent: Whether a response or a consumer depends on its commit.
         """
-        log, wal = self._log, self._wal
+        log = self._log
         if (queue := log.disk.queue) is not None:
             if self._first_queued_offset == _NO_OFFSET:
                 self._first_queued_offset = base_offset
@@ -198,14 +198,20 @@ class Acknowledgement(Generic[P_contra]):
             if self._first_deferred_offset == _NO_OFFSET:
                 self._first_deferred_offset = base_offset
             self._background_io.start_direct_write(self._partition)
+        self._make_durable(batch, base_offset, end_offset, acks, is_urgent or self._has_flush_policy)
+
+    def _make_durable(self, batch: Buffer, base_offset: int, end_offset: int, acks: int, is_urgent: bool) -> None:
+        log, wal = self._log, self._wal
         if wal is not None:
-            is_contiguous = base_offset == self._requested_offset or self.is_replicated  # which checks that itself
+            if acks != ACKS_ALL:
+                self.unawaited_end_offset = end_offset
+            is_contiguous = base_offset == self._requested_offset
             self._requested_offset = end_offset
             if not is_contiguous or not wal.append(self._partition, batch, base_offset, end_offset):
                 self.flush_instead_of_commit(end_offset)
-            elif is_urgent or self._has_flush_policy:
+            elif is_urgent:
                 wal.request_commit()
-        if self._has_flush_policy and not self.is_replicated:
+        if self._has_flush_policy:
             if log.durability.is_flush_due(max(self.durable_offset, self._planned_flush_offset)):
                 self._require_sync(base_offset, end_offset)
             elif log.config.flush_ms < LONG_MAX:
@@ -230,7 +236,7 @@ class Acknowledgement(Generic[P_contra]):
 
     def request_sync(self, end_offset: int) -> None:
         """Start making records durable, whatever the topic config."""
-        if self._wal is not None and (end_offset <= self._requested_offset or self.is_replicated):
+        if self._wal is not None and end_offset <= self._requested_offset:
             self._wal.request_commit()
         else:
             self._request_flush(end_offset)
@@ -269,8 +275,7 @@ class Acknowledgement(Generic[P_contra]):
 
     def on_flushed(self, offset: int) -> None:
         """Record that the log is flushed below `offset`."""
-        if not self.is_replicated:
-            self._advance(max(offset, self.durable_offset))
+        self._advance(max(offset, self.durable_offset))
 
     def on_committed(self, offset: int) -> None:
         """Record that the WAL has committed the batches that it has accepted below `offset`."""
@@ -278,7 +283,7 @@ class Acknowledgement(Generic[P_contra]):
         self._advance(self.durable_offset)
 
     def _advance(self, offset: int) -> None:
-        if self.failure is not None and not self.is_replicated:
+        if self.failure is not None:
             return  # an fsync that succeeds after a failed one proves nothing
         if self._bypassed_end_offset <= offset < self._committed_offset:
             offset = self._committed_offset
@@ -301,7 +306,7 @@ class Acknowledgement(Generic[P_contra]):
 
     def cap(self, offset: int, acks: int = ACKS_ALL) -> int:
         """Cap an offset at the first record that may not be acknowledged yet."""
-        if self._wal is not None and (acks == ACKS_ALL or self.is_replicated) and self.durable_offset < offset:
+        if self._wal is not None and acks == ACKS_ALL and self.durable_offset < offset:
             offset = self.durable_offset
         if 0 <= self._first_required_offset < offset:
             offset = self._first_required_offset
@@ -310,6 +315,23 @@ class Acknowledgement(Generic[P_contra]):
         if 0 <= self._first_deferred_offset < offset:
             offset = self._first_deferred_offset
         return offset
+
+    def compute_high_watermark(self, is_sole_isr_leader: bool) -> int:
+        """Return the new high watermark. It stops while the ISR has other members, which never receive records."""
+        return self.cap(self._log.log_end_offset) if is_sole_isr_leader else self._log.high_watermark
+
+    def check(self, end_offset: int, acks: int, *, is_expired: bool = False) -> AppendStatus:
+        """Return PENDING, DONE or the error for a producer's append. An expired request never gets PENDING."""
+        status = self.failure or self._partition.check_replicas(end_offset, acks)
+        return self._check_wait(is_expired) if status == PENDING else status
+
+    def _check_wait(self, is_expired: bool) -> AppendStatus:
+        """Return PENDING if a request may continue to wait, and otherwise the reason why it may not."""
+        if self._log.disk.is_blocked:
+            return self._log.disk.unavailable_error()
+        if is_expired:
+            return ProduceTimeout(f"The append to {self._log.tp} did not become durable within the request timeout.")
+        return PENDING
 
     def is_pending(self, end_offset: int, acks: int = ACKS_ALL) -> bool:
         """Return whether the acknowledgement of an append still depends on a write, a flush or a commit."""
@@ -365,3 +387,40 @@ class Acknowledgement(Generic[P_contra]):
                 await wakeup.future
             finally:
                 del self.waiters[wakeup]
+
+
+class ReplicatedAcknowledgement(Acknowledgement[P_contra]):
+    """Replaces a partition's local acknowledgement in a cluster, where commits replace flushes and the ISR."""
+
+    def __init__(self, local: Acknowledgement[P_contra], wal: PartitionWal[P_contra]) -> None:
+        super().__init__(local._partition, local._log, local._background_io)  # noqa: SLF001
+        self.attach(self._log)
+        self._wal, self.failure = wal, local.failure
+        self.durable_offset = self._first_required_offset = self._log.log_end_offset  # even acks=1 waits for the WAL
+        self._requested_offset = LONG_MAX  # no record ever needs a flush
+
+    def reconfigure(self) -> None:
+        """Apply the log's current config. A topic cannot opt out of the WAL."""
+        self._has_flush_policy = self._log.config.has_flush_policy
+
+    def _make_durable(self, batch: Buffer, base_offset: int, end_offset: int, acks: int, is_urgent: bool) -> None:
+        if self._wal is not None and self._wal.append(self._partition, batch, base_offset, end_offset) and is_urgent:
+            self._wal.request_commit()
+
+    def _advance(self, offset: int) -> None:
+        self.durable_offset = self._first_required_offset = max(self.durable_offset, self._committed_offset)
+        self._partition.on_records_stored()
+
+    def compute_high_watermark(self, is_sole_isr_leader: bool) -> int:
+        """Follow the commits, even after a demotion."""
+        return self.cap(self._log.log_end_offset)
+
+    def check(self, end_offset: int, acks: int, *, is_expired: bool = False) -> AppendStatus:
+        """Report no error for a demotion or for a committed append, because the producer would repeat the append."""
+        if not self.is_pending(end_offset):
+            return DONE
+        status = self.failure or self._check_wait(is_expired)
+        if status == PENDING or self.durable_offset < end_offset:
+            return status
+        self.acknowledged_offset = max(self.acknowledged_offset, end_offset)  # only its local write is missing
+        return DONE

@@ -4,7 +4,7 @@ Invariant: log start offset <= last stable offset <= high watermark <= log end o
 member, the high watermark advances as far as `acknowledgement` allows. In a cluster it continues after a demotion.
 
 `append` never suspends. Producers must await `admission.wait_to_produce` before it, and must not be
-acknowledged until `can_acknowledge` returns True.
+acknowledged until `acknowledgement.check` returns DONE.
 
 In a scheduled topic (`delivery.mode=scheduled`), a batch is pending until its timestamp, plus a margin for clock error,
 has passed. It is then due. Consumers read only below the delivery watermark, the offset of the first pending batch.
@@ -20,13 +20,22 @@ from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
 from odradek.broker.partition.acknowledgement import ACKS_ALL as ACKS_ALL
-from odradek.broker.partition.acknowledgement import Acknowledgement, PartitionIo, PartitionWal
+from odradek.broker.partition.acknowledgement import (
+    DONE,
+    PENDING,
+    Acknowledgement,
+    AppendStatus,
+    PartitionIo,
+    PartitionWal,
+    ReplicatedAcknowledgement,
+)
 from odradek.broker.partition.admission import Admission, DirectWriteCapacity, WalCapacity
 from odradek.broker.partition.errors import (
     DeleteRecordsPolicyViolation,
     FencedLeaderEpoch,
     HighWatermarkBehind,
     NotEnoughReplicas,
+    NotEnoughReplicasAfterAppend,
     NotLeader,
     PartitionError,
     ReadOnlyTopic,
@@ -55,16 +64,6 @@ READ_COMMITTED: Final = 1
 MAX_VISIBILITY_WAIT_S: Final = 1.0
 DELETE_TO_HIGH_WATERMARK: Final = -1  # special offset in a DeleteRecords request
 _CLIENT: Final = AppendOrigin.CLIENT  # members of an enum are slow to look up
-
-
-def compute_high_watermark(isr: tuple[int, ...], node_id: int, current: int, log_end_offset: int) -> int:
-    """Return the offset below which every ISR member has all records.
-
-    This is the log end offset if this broker is the only member. Otherwise the high watermark stays at `current`,
-    because replication is not implemented and other members never receive records. Source: KIP-497;
-    Partition.maybeIncrementLeaderHW.
-    """
-    return log_end_offset if isr == (node_id,) else current
 
 
 class TransactionMarker(NamedTuple):
@@ -136,7 +135,6 @@ class Partition:
         "_now_ms",
         "_on_failure",
         "_waiters",
-        "acknowledged_offset",
         "acknowledgement",
         "admission",
         "is_deleted",
@@ -149,7 +147,6 @@ class Partition:
         "stats",
         "strict_retention",
         "tp",
-        "unawaited_end_offset",
     )
 
     def __init__(
@@ -180,8 +177,6 @@ class Partition:
         self._is_sole_isr_leader = False  # this broker is the leader and the only ISR member
         self._is_mirrored = bool(log.config.mirror_name)  # cached, because every append reads it
         self.is_deleted = False
-        self.acknowledged_offset = 0  # end of the latest append that was acknowledged before its local write
-        self.unawaited_end_offset = 0  # end of the latest append whose response does not wait for the journal
         self._is_wakeup_scheduled = False
         self._append_advances_high_watermark = False  # appends need no ISR, flush or scheduled delivery checks
         self.admission = Admission(log, background_io)
@@ -267,7 +262,6 @@ class Partition:
         self.log.transactions.require_verification()
         self.acknowledgement.attach(self.log)
         self.admission.log = self.log
-        self.update_fast_path_flags()
 
     def replace_log(self, log: PartitionLog) -> None:
         """Replace the current log with the future log at the end of a log directory move.
@@ -304,12 +298,6 @@ class Partition:
         self._delivery_scheduler.reschedule(self)
         if was_scheduled or self.log.delivery is not None:
             self.wake_waiters()
-
-    def update_fast_path_flags(self) -> None:
-        """Recompute the cached flag that lets an append skip the flush, ISR and scheduled delivery checks."""
-        self._append_advances_high_watermark = (
-            not self.acknowledgement.may_hold_appends and self._is_sole_isr_leader and self.log.delivery is None
-        )
 
     def ensure_leader(self, current_leader_epoch: int = -1) -> None:
         """Check that this broker is the leader in the client's epoch (KIP-320).
@@ -351,7 +339,7 @@ class Partition:
             is_urgent: If False, the journal may delay the commit until `acknowledgement.request_commit` is called.
 
         Returns:
-            The assigned offsets, which must not be acknowledged until `can_acknowledge` returns True.
+            The assigned offsets, which must not be acknowledged until `acknowledgement.check` returns DONE.
 
         Raises:
             NotLeader: This broker is not the leader.
@@ -386,9 +374,7 @@ class Partition:
         self.stats.bytes_in += len(records)
         self.stats.messages_in += end_offset - result.base_offset
         if not self._append_advances_high_watermark or log.write_queue.files:
-            if acks != ACKS_ALL and self.acknowledgement.has_wal and not self.acknowledgement.is_replicated:
-                self.unawaited_end_offset = end_offset
-            self._after_append(result.batch, result.base_offset, end_offset, is_urgent=is_urgent)
+            self._after_append(result.batch, result.base_offset, end_offset, acks, is_urgent=is_urgent)
         elif log.advance_high_watermark(end_offset) and self._waiters:
             self.wake_waiters()
         if self.strict_retention is not None and (
@@ -434,23 +420,23 @@ class Partition:
         if (budget := log.disk.budget) is not None:
             budget.charge(len(batches))
         self.stats.bytes_in += len(batches)
-        self._after_append(batches, start_offset, log.log_end_offset, is_urgent=True)
+        self._after_append(batches, start_offset, log.log_end_offset, ACKS_ALL, is_urgent=True)
         self.release_due_records()
 
-    def can_acknowledge(self, end_offset: int, acks: int) -> bool:
-        """Return whether an append is as durable as the producer and the topic config require.
-
-        Args:
-            end_offset: The offset after the appended batch.
-            acks: The producer's acks.
-        """
-        if acks == ACKS_ALL and self.log.high_watermark < end_offset:
-            return False
-        return not self.acknowledgement.is_pending(end_offset, acks)
+    def check_replicas(self, end_offset: int, acks: int) -> AppendStatus:
+        """See `AcknowledgementListener`. Mirrors Kafka's Partition.checkEnoughReplicasReachOffset."""
+        if not self.is_leader:
+            return NotLeader(self.leader_id, self.leader_epoch)
+        is_acks_all = acks == ACKS_ALL
+        if (is_acks_all and self.log.high_watermark < end_offset) or self.acknowledgement.is_pending(end_offset, acks):
+            return PENDING
+        if is_acks_all and len(self.isr) < self.replica_count and len(self.isr) < self.effective_min_isr:
+            return NotEnoughReplicasAfterAppend(f"The ISR of {self.tp} is now smaller than min.insync.replicas.")
+        return DONE
 
     def ensure_current_high_watermark(self) -> None:
         """Raise HighWatermarkBehind if a client that reads to the high watermark would miss acknowledged records."""
-        if self.log.high_watermark < self.acknowledged_offset:
+        if self.log.high_watermark < self.acknowledgement.acknowledged_offset:
             raise HighWatermarkBehind(f"The disk has not written the latest records of {self.tp} yet.")
 
     def append_marker(self, marker: TransactionMarker) -> AppendResult:
@@ -508,11 +494,11 @@ class Partition:
             if self.strict_retention is not None:
                 self.strict_retention.reschedule(self)
 
-    def _after_append(self, batch: Buffer, base_offset: int, end_offset: int, *, is_urgent: bool) -> None:
+    def _after_append(self, batch: Buffer, base_offset: int, end_offset: int, acks: int, *, is_urgent: bool) -> None:
         log = self.log
         if log.write_queue.files:
             self.admission.check_write_backlog()
-        self.acknowledgement.on_append(batch, base_offset, end_offset, is_urgent=is_urgent)
+        self.acknowledgement.on_append(batch, base_offset, end_offset, acks, is_urgent=is_urgent)
         if not self.acknowledgement.has_wal and log.disk.queue is None:
             self.maybe_increment_high_watermark()
         if log.delivery is not None and log.delivery.watermark == base_offset:  # this is now the first pending batch
@@ -521,13 +507,8 @@ class Partition:
     def maybe_increment_high_watermark(self) -> None:
         """Advance the high watermark as far as the ISR and pending flushes allow, and wake delayed fetches."""
         log = self.log
-        offset = log.log_end_offset
-        if not self._is_sole_isr_leader and not self.acknowledgement.is_replicated:
-            if not self.is_leader:
-                return
-            offset = compute_high_watermark(self.isr, self._node_id, log.high_watermark, offset)
         last_stable_offset = log.last_stable_offset
-        if log.advance_high_watermark(self.acknowledgement.cap(offset)):
+        if log.advance_high_watermark(self.acknowledgement.compute_high_watermark(self._is_sole_isr_leader)):
             delivery = log.delivery
             if delivery is None or delivery.watermark > last_stable_offset:
                 self.wake_waiters()  # only if more records became visible
@@ -535,12 +516,14 @@ class Partition:
     def attach_wal(self, wal: ReplicatedWal) -> None:
         """Treat the log's records as committed, and hold all later ones until a cluster's WAL has committed them."""
         self.admission.wal = wal
-        self.acknowledgement.attach_replicated_wal(wal)
+        self.acknowledgement = ReplicatedAcknowledgement(self.acknowledgement, wal)
         self.on_records_stored()
 
     def on_records_stored(self) -> None:
         """Expose and acknowledge the records whose write, flush or commit has completed."""
-        self.update_fast_path_flags()
+        self._append_advances_high_watermark = (
+            not self.acknowledgement.may_hold_appends and self._is_sole_isr_leader and self.log.delivery is None
+        )
         self.maybe_increment_high_watermark()
         self.acknowledgement.wake_waiters()
 
@@ -654,7 +637,7 @@ class Partition:
 
 async def wait_until_visible(partitions: Iterable[Partition | None]) -> None:
     """Wait briefly for the journal, so that a client sees what it has written with acks=1, as on one Kafka node."""
-    await wait_for_high_watermarks({each: each.unawaited_end_offset for each in partitions if each})
+    await wait_for_high_watermarks({each: each.acknowledgement.unawaited_end_offset for each in partitions if each})
 
 
 async def wait_for_high_watermarks(end_offsets: dict[Partition, int]) -> None:

@@ -21,7 +21,6 @@ from odradek.broker.metadata.features import transaction_version
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_delta
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import LocalMarkerAppender, TransactionVerifier, VerifyPartitions
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.server.components import RuntimeComponents
@@ -108,7 +107,7 @@ class CoordinatorComponents:
             now_ms=runtime.clock.now_ms,
             image=controller.get_image,
             limits=runtime.limits,
-            find_partition=self._find_local_partition,
+            find_partition=(lambda key: None) if is_distributed else partitions.find,
             shards_move=is_distributed,
         )
         self.persister = DefaultStatePersister(
@@ -151,11 +150,6 @@ class CoordinatorComponents:
 
     def _route_share_state(self) -> ExecuteOperation:
         return self.share_state.execute
-
-    def _find_local_partition(self, key: tuple[str, int]) -> Partition | None:
-        """Return a hosted partition unless it is replicated, in which case consumers read only durable records."""
-        partition = self._partitions.find(key)
-        return None if partition is None or partition.acknowledgement.is_replicated else partition
 
     async def update_usage(self) -> None:
         """Measure the stored state if the coordinators have finished loading since the previous call."""

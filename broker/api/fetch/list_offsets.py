@@ -289,7 +289,8 @@ def _find_duplicates(request: ListOffsetsRequest) -> set[tuple[str, int]]:
 def _is_in_memory(partition: Partition, timestamp: int) -> bool:
     """Return whether a lookup needs neither a search nor a wait for the delivery watermark or the journal."""
     if timestamp == LATEST:
-        return partition.log.delivery is None and partition.log.high_watermark >= partition.unawaited_end_offset
+        log = partition.log
+        return log.delivery is None and log.high_watermark >= partition.acknowledgement.unawaited_end_offset
     return timestamp < 0 and timestamp != MAX_TIMESTAMP
 
 

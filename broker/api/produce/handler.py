@@ -24,13 +24,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.append import Append, PendingAppends, ProduceBatch, ProduceCall, set_error
-from odradek.broker.api.produce.delayed import DelayedProduce, expedite_writes
+from odradek.broker.api.produce.delayed import DelayedProduce, expedite_writes, try_finish
 from odradek.broker.api.produce.schema_validation import MAX_WAIT_S, SchemaIdVerifier, are_ids_cached, verify_ids
 from odradek.broker.api.produce.transactions import authorize_transaction, verify_transaction
 from odradek.broker.api.produce.validation import (
@@ -43,6 +42,7 @@ from odradek.broker.api.produce.validation import (
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
+from odradek.broker.partition.acknowledgement import PENDING
 from odradek.broker.partition.errors import (
     NotEnoughReplicas,
     NotLeader,
@@ -267,7 +267,7 @@ class ProduceApi:
         batch.result.base_offset = result.base_offset
         batch.result.log_append_time_ms = result.log_append_time_ms
         batch.result.log_start_offset = result.log_start_offset
-        if not partition.can_acknowledge(result.last_offset + 1, acks):
+        if partition.check_replicas(result.last_offset + 1, acks) == PENDING:
             pending = call.unacknowledged.setdefault(partition, PendingAppends())
             pending.batches.append(batch)
             pending.end_offset = max(pending.end_offset, result.last_offset + 1)  # a duplicate has an earlier offset
@@ -281,9 +281,13 @@ class ProduceApi:
         if call.acks == 0:
             context.should_close = any(batch.result.error_code for batch in call.batches)
             return call.response if context.should_close else None  # the dispatcher only counts its errors
-        if unacknowledged and not expedite_writes(unacknowledged, call.acks):
+        if unacknowledged:
+            expedite_writes(call)
+            for partition in list(unacknowledged):
+                try_finish(call, partition, self._set_exception)
+        if unacknowledged:
             call.appends.clear()  # their records would keep the frame alive
-            return DelayedProduce(self._purgatory, call, partial(self._set_exception, call))
+            return DelayedProduce(self._purgatory, call, self._set_exception)
         return call.response
 
     def _invalidate(self, append: Append, failure: StorageError | NotEnoughReplicas, context: RequestContext) -> None:

@@ -23,6 +23,7 @@ from odradek.broker.cluster.wal.log import WriteAheadLog
 from odradek.broker.cluster.wal.reader import CorruptWal, read_wal
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.topic_names import CONSUMER_OFFSETS
+from odradek.broker.partition.acknowledgement import PENDING
 from odradek.broker.partition.errors import NotEnoughReplicas, NotLeader, UnknownPartition
 from odradek.broker.partition.partition import Partition, TransactionMarker
 from odradek.broker.remote.store import ObjectStore
@@ -300,8 +301,8 @@ async def test_a_cancelled_wait_for_the_standby_is_not_a_commit(own_postgres: Po
     own_postgres.query(f"SELECT pg_cancel_backend({waiting[0][0]})")
     async with asyncio.timeout(60):
         while await find_waiting() in ([], waiting):  # until the commit is repeated on a new connection
-            assert not partition.can_acknowledge(end_offset, 1)
-    assert not partition.can_acknowledge(end_offset, 1) and partition.log.high_watermark < end_offset
+            assert partition.acknowledgement.check(end_offset, 1) == PENDING
+    assert partition.acknowledgement.check(end_offset, 1) == PENDING and partition.log.high_watermark < end_offset
     assert own_postgres.query("SELECT count(*) FROM odradek.wal", leader.database_name) == [[str(end_offset)]]
     require_standby("")
     await leader.check_replay(partition)

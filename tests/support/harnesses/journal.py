@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
+from odradek.broker.partition.acknowledgement import DONE
 from odradek.broker.partition.journal import Journal
 from odradek.broker.partition.partition import Partition
 from odradek.config.views import LogConfig
@@ -117,7 +118,7 @@ class JournalHarness(LogDirMoveHarness):
             await self.wait_for_acknowledgement(partition)
 
     async def wait_for_acknowledgement(self, partition: Partition) -> None:
-        await self.run_until(lambda: partition.can_acknowledge(partition.log.log_end_offset, -1))
+        await self.run_until(lambda: partition.acknowledgement.check(partition.log.log_end_offset, -1) == DONE)
 
     def hold_flushes(self) -> None:
         self.executors.is_blocked = lambda pool: True

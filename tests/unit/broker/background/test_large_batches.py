@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.background import log_io as background
+from odradek.broker.partition.acknowledgement import PENDING
 from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
@@ -66,7 +67,7 @@ async def test_next_segment_is_written_after_the_large_batch(gated: GatedProduce
     await settle()
     small = build_batch([(b"k", b"v")], timestamp=NOW_MS)
     partition.append(small)  # like a transaction marker, it does not wait in the append queue
-    assert (file_sizes(partition.log), partition.can_acknowledge(2, 1)) == ([0, 0], False)
+    assert (file_sizes(partition.log), partition.acknowledgement.check(2, 1)) == ([0, 0], PENDING)
     gated.executors.open()
     assert (await large, await gated.send("t")) == ([(0, 0)], [(0, 2)])
     assert (base_offsets(partition.log), sum(file_sizes(partition.log))) == ([0, 1, 2], len(read_all(partition.log)))

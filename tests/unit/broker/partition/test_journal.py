@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.partition.acknowledgement import DONE, PENDING
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.journal import (
     EXPIRY_INTERVAL_FRACTION,
@@ -70,10 +71,10 @@ async def test_what_waits_for_the_sync(node, config, acks, response_waits, consu
     node.thread.is_held = True
     partition.append(batch(), acks=acks)
     await settle()
-    assert partition.can_acknowledge(2, acks) != response_waits
+    assert partition.acknowledgement.check(2, acks) == (PENDING if response_waits else DONE)
     assert partition.log.high_watermark == (1 if consumer_waits else 2)
     await node.release()
-    assert partition.can_acknowledge(2, acks) and partition.log.high_watermark == 2
+    assert partition.acknowledgement.check(2, acks) == DONE and partition.log.high_watermark == 2
     assert partition.log.recovery_point < 2
     assert bool(node.list_files()) == consumer_waits
     if consumer_waits:
@@ -85,7 +86,7 @@ async def test_an_unawaited_coordinator_write_is_durable_within_100_ms(node):
     for end_offset in (2, 3):
         advance_loop_time(0)
         partition.append(batch(), acks=1, origin=AppendOrigin.COORDINATOR, is_urgent=False)
-        assert partition.can_acknowledge(end_offset, 1)
+        assert partition.acknowledgement.check(end_offset, 1) == DONE
         advance_loop_time(0.1)
         await node.wait_for_acknowledgement(partition)
     node.check_power_failures(partition)
@@ -132,7 +133,7 @@ async def test_a_retry_waits_for_the_sync_of_its_original(node):
     for _ in range(2):
         assert partition.append(batch(producer_id=7, producer_epoch=0, base_sequence=0)).base_offset == 1
         await settle()
-        assert not partition.can_acknowledge(2, -1)
+        assert partition.acknowledgement.check(2, -1) == PENDING
 
 
 async def test_an_offset_lookup_stops_waiting_for_a_hung_journal(node):
@@ -370,7 +371,7 @@ async def test_records_of_a_killed_process_are_synced_before_they_are_visible(no
     restarted.host.configs["t"] = create_config()
     restarted.host.publish_initial_image({"t": 1}, epoch=1)
     partition = restarted.host.manager.get("t", 0)
-    assert partition.append(retried).is_duplicate and partition.can_acknowledge(end_offset, -1)
+    assert partition.append(retried).is_duplicate and partition.acknowledgement.check(end_offset, -1) == DONE
     restarted.check_power_failures(partition)
     await restarted.produce(partition)  # needs no flush
     restarted.check_power_failures(partition)

@@ -10,6 +10,7 @@ import pytest
 
 from odradek.broker.coordinator.transaction.markers import TransactionMarkerSender
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
+from odradek.broker.partition.acknowledgement import DONE
 from odradek.broker.partition.errors import NotLeader, PartitionOffline, UnknownPartition
 from odradek.broker.partition.partition import READ_COMMITTED, READ_UNCOMMITTED, Partition, TransactionMarker
 from odradek.broker.partition.transactions import LocalMarkerAppender
@@ -190,7 +191,7 @@ async def test_abort_is_visible_immediately_but_acknowledged_after_a_flush(
     await settle()
     append(partition, b"open", producer_id=8)
     assert hosted.recording_disk.requests == [("flush", 0, 4)]
-    assert lso_and_high_watermark(partition) == (4, 5) and partition.can_acknowledge(5, acks=-1)
+    assert lso_and_high_watermark(partition) == (4, 5) and partition.acknowledgement.check(5, acks=-1) == DONE
     partition.acknowledgement.on_flushed(3)
     await settle()
     assert not abort.done()

@@ -15,7 +15,7 @@ from odradek.broker.partition.errors import (
     PartitionOffline,
     UnknownLeaderEpoch,
 )
-from odradek.broker.partition.partition import READ_COMMITTED, READ_UNCOMMITTED, compute_high_watermark
+from odradek.broker.partition.partition import READ_COMMITTED, READ_UNCOMMITTED
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
@@ -27,12 +27,6 @@ from tests.support.harnesses.recording_watcher import RecordingWatcher
 
 def batch(value: bytes = b"v", **options: Any) -> bytearray:
     return build_batch([(b"k", value)], timestamp=NOW_MS, **options)
-
-
-def test_high_watermark_follows_log_end_for_sole_isr_member() -> None:
-    assert compute_high_watermark((NODE_ID,), NODE_ID, current=3, log_end_offset=9) == 9
-    assert compute_high_watermark((NODE_ID, OTHER_ID), NODE_ID, current=3, log_end_offset=9) == 3
-    assert compute_high_watermark((), NODE_ID, current=3, log_end_offset=9) == 3
 
 
 def test_append_is_immediately_visible_and_wakes_waiters(hosted: PartitionHost) -> None:
