@@ -322,8 +322,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     ) -> MaybeAwaitable[ProducerIdAndEpoch]:
         """Handle EndTxn, returning once the PrepareCommit or PrepareAbort record is written.
 
-        An abort that does not bump the epoch is also flushed. If a power failure undid it, the producer would continue
-        the old transaction, and commit the records that it has aborted.
+        If an abort does not bump the epoch, its PrepareAbort record is also synced, unless the journal holds it.
+        If a power failure undid it, the producer would continue the old transaction, and commit the records that it has
+        aborted. CompleteAbort needs no sync: see `TransactionShard.complete`.
 
         With a journal or in a cluster, this also waits for the transaction to complete, so that the next one starts
         without a retry backoff. In a cluster, it never succeeds earlier without an epoch bump: a partition's leader
@@ -352,9 +353,11 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             ),
             tenant,
         )
+        # Flush first, because a later flush would also wait for the completion record.
+        response = then(next_producer, partial(self._flush_if_required, partition, producer, is_commit=is_commit))
         if self._has_remote_leaders or self._has_journal:
-            next_producer = then(next_producer, partial(self._wait_for_completion, transactional_id, producer))
-        return then(next_producer, lambda new: self._flush_if_required(partition, producer, new, is_commit=is_commit))
+            return then(response, partial(self._wait_for_completion, transactional_id, producer))
+        return response
 
     def _flush_if_required(
         self, partition: int, producer: ProducerIdAndEpoch, next_producer: ProducerIdAndEpoch, *, is_commit: bool

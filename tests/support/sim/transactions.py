@@ -135,6 +135,7 @@ class TransactionRig:
         first_producer_id: int = 1_000,
         is_started: bool = True,
         is_clustered: bool = False,
+        has_journal: bool = False,
         **config: int,
     ) -> None:
         self.log = log or MemoryLog()
@@ -169,6 +170,7 @@ class TransactionRig:
             transaction_version=lambda: self.server_version,
             run_in_executor=run_inline,
             has_remote_leaders=is_clustered,
+            has_journal=has_journal,
             shards_move=is_clustered,
             limits=limits,
         )

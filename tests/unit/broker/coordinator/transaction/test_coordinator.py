@@ -116,6 +116,20 @@ async def test_abort_that_keeps_the_epoch_is_flushed_before_the_response(version
     await settle()
 
 
+async def test_with_a_journal_an_abort_waits_for_the_sync_of_its_decision_but_not_of_its_completion() -> None:
+    rig = TransactionRig(has_journal=True)
+    producer = await rig.begin("x", T0)
+    rig.partitions.stall = asyncio.Event()
+    response = asyncio.create_task(end_txn(rig, producer, is_commit=False, version=0))
+    await settle()
+    decided_count = rig.log.batch_count()
+    assert rig.state("x").state is S.PREPARE_ABORT and not response.done()
+    rig.partitions.stall.set()
+    assert await response == producer
+    assert rig.state("x").state is S.COMPLETE_ABORT
+    assert sum(rig.log.flushed_batch_counts.values()) == decided_count < rig.log.batch_count()
+
+
 async def test_concurrent_end_txn_requests_write_one_marker() -> None:
     rig = TransactionRig()
     producer = await rig.begin("x", T0)
