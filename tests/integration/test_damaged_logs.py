@@ -242,6 +242,7 @@ def test_kafka_ignores_the_quarantine(broker, tmp_path):
 
 
 def test_partition_that_is_emptied_before_its_first_flush_is_restored_from_the_journal(broker):
+    broker.properties["log.flush.offset.checkpoint.interval.ms"] = "3600000"
     with start(broker) as client:
         client.create_topic("t")
         client.append("t", batches.from_values("a", "b"))

@@ -387,8 +387,9 @@ async def test_logs_are_created_in_an_executor_and_registered_on_the_event_loop(
 ) -> None:
     async def run_io(call: Callable[[], Any]) -> Any:
         result = await asyncio.to_thread(call)
-        assert len(result.logs) == count
-        assert not hosted.logs.logs
+        if result is not None:  # a second call lists the registered logs in `first-flushes`
+            assert len(result.logs) == count
+            assert not hosted.logs.logs
         return result
 
     delta, image = new_topic("many", count)
