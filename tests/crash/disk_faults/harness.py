@@ -34,30 +34,30 @@ NO_PERIODIC_CHECKPOINTS = {
 class TrackingProducer:
     """An idempotent producer for one partition that tracks its acknowledged records."""
 
-    def __init__(self, client: RawClient, partition: int, topic: str = TOPIC) -> None:
+    def __init__(self, client: RawClient, partition: int, topic: str = TOPIC, first_timestamp: int = NOW) -> None:
         self.topic = topic
         self.partition = partition
         self.acknowledged: list[bytes] = []
         self.unacknowledged: bytes | None = None  # the last value, if it was rejected or got no response
         self._producer_id = client.producer_id()
+        self._first_timestamp = first_timestamp
 
     def send(self, client: RawClient, size: int = RECORD_BYTES) -> int:
         """Send the next record, or retry the unacknowledged one; return the error code."""
         sequence = len(self.acknowledged)
         if self.unacknowledged is None:
             self.unacknowledged = b"%d-%d." % (self.partition, sequence) + bytes(size)
-        batch = batches.build(
-            [Record(self.unacknowledged, key=b"%d" % sequence, timestamp=NOW)],
-            producer_id=self._producer_id,
-            producer_epoch=0,
-            base_sequence=sequence,
-        )
-        result = client.produce(self.topic, batch, self.partition)
+        result = self._produce(client, sequence, self.unacknowledged)
         if result.error_code == 0:
             assert result.base_offset == sequence
             self.acknowledged.append(self.unacknowledged)
             self.unacknowledged = None
         return result.error_code
+
+    def _produce(self, client: RawClient, sequence: int, value: bytes) -> Struct:
+        record = Record(value, key=b"%d" % sequence, timestamp=self._first_timestamp + sequence)
+        batch = batches.build([record], producer_id=self._producer_id, producer_epoch=0, base_sequence=sequence)
+        return client.produce(self.topic, batch, self.partition)
 
     def send_many(self, client: RawClient, count: int, size: int = RECORD_BYTES) -> None:
         """Send records, each of which must be acknowledged."""
@@ -80,6 +80,16 @@ class TrackingProducer:
         assert stored[len(expected) :] in ([], [self.unacknowledged]), (
             f"{len(stored) - len(expected)} unexpected records"
         )
+
+    def check_derived_state(self, client: RawClient) -> None:
+        """Verify lookups by offset and by time, and that the broker recognizes a duplicate of the last record."""
+        for offset, value in enumerate(self.acknowledged):
+            assert client.list_offset(self.topic, self._first_timestamp + offset, self.partition).offset == offset
+            fetched = client.fetch(self.topic, offset, self.partition, partition_max_bytes=1)
+            assert batches.parse_records(fetched.records)[0].value == value
+        for offset, value in list(enumerate(self.acknowledged))[-1:]:
+            result = self._produce(client, offset, value)
+            assert (result.error_code, result.base_offset) == (0, offset)
 
     def check_with_retry(self, client: RawClient) -> None:
         """Verify the log before and after retrying the unacknowledged record."""

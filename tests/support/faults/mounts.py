@@ -14,22 +14,33 @@ Each is an ext4 or XFS file system on a loop device backed by a memfd, so the er
 `repair` remounts the file system from a writable copy of its blocks, which replays the journal.
 
 Btrfs is supported only for `count_written_bytes`.
+
+A `FlakyDisk` fails the writes of selected files for a while, and then works again without a remount.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import fcntl
 import functools
 import mmap
 import os
 import shutil
+import socket
+import stat
 import struct
 import subprocess
+import sys
 import tempfile
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import NamedTuple
+
+from tests.support.clients.raw_client import eventually
+from tests.support.faults import fuse_image
 
 BLOCK_BYTES = 4096
 MIB = 1 << 20
@@ -40,6 +51,9 @@ _SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, 2  # the same for ext4 and XFS
 _LOOP_MAJOR, _LOOP_GET_STATUS64, _LOOP_INFO_BYTES = 7, 0x4C05, 232
 _FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878
 _SECTOR_BYTES, _WRITTEN_SECTORS_FIELD = 512, 6
+_FIEMAP, _FIEMAP_HEADER, _FIEMAP_EXTENT = 0xC020660B, struct.Struct("QQ4xII4x"), struct.Struct("QQQ16xI12x")
+_EXTENT_UNKNOWN, _MAX_EXTENTS = 0x2, 256
+_SYNC_FILE_RANGE_WRITE = 2
 _FILLER_NAME = ".filler"
 
 
@@ -60,9 +74,12 @@ class LoopDisk:
         self._mount()
 
     def _mount(self) -> None:
+        self._mount_image(_fd_path(self._image))
+
+    def _mount_image(self, image_path: str) -> None:
         # The mount namespace of a concurrent test may still hold the previous copy, which has the same UUID.
         options = {"ext4": "loop,errors=remount-ro", "xfs": "loop,nouuid", "btrfs": "loop"}[self._fs_type]
-        _run("mount", "-t", self._fs_type, "-o", options, _fd_path(self._image), str(self.path))
+        _run("mount", "-t", self._fs_type, "-o", options, image_path, str(self.path))
         self._device = os.stat(self.path).st_dev
 
     @contextlib.contextmanager
@@ -194,6 +211,113 @@ class LoopDisk:
             return error.errno == errno.EIO  # XFS after `power_off`
 
 
+class _Extent(NamedTuple):
+    """Consecutive bytes of a file, and their location on the device."""
+
+    path: Path
+    position: int
+    device_position: int
+    size: int
+
+
+class FlakyDisk(LoopDisk):
+    """A file system whose device can fail the writes to the blocks of selected files with EIO.
+
+    The loop device reaches the image through `fuse_image`. A failed write leaves the old contents of its blocks. All
+    other writes succeed, including those of the file system's own log and metadata. Needs /dev/fuse.
+    """
+
+    def __init__(self, path: Path, fs_type: str) -> None:
+        self._pattern: str | None = None
+        self._on_failure: Callable[[], None] = lambda: None
+        self._failed_writes: list[_Extent] = []
+        super().__init__(path, size_bytes=1024 * MIB, inodes=16384, fs_type=fs_type)
+
+    def _mount(self) -> None:
+        control, server_control = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with server_control, _open_fd(Path("/dev/fuse"), os.O_RDWR) as fuse, tempfile.NamedTemporaryFile() as image:
+            options = f"fd={fuse},rootmode={stat.S_IFREG:o},user_id=0,group_id=0"
+            _call_libc("mount", b"image", image.name.encode(), b"fuse", ctypes.c_ulong(0), options.encode())
+            try:
+                fds = (fuse, self._image, server_control.fileno())
+                command = [sys.executable, "-I", fuse_image.__file__, *map(str, fds)]
+                server = subprocess.Popen(command, pass_fds=fds, start_new_session=True)
+                threading.Thread(target=self._reply_to_queries, args=(control, server), daemon=True).start()
+                self._mount_image(image.name)
+            finally:
+                _run("umount", "--lazy", image.name)  # the loop device keeps the file open
+
+    def _reply_to_queries(self, control: socket.socket, server: subprocess.Popen[bytes]) -> None:
+        with control, contextlib.suppress(ConnectionError):
+            while query := control.recv(fuse_image.QUERY.size):
+                request_id, start, size = fuse_image.QUERY.unpack(query)
+                failed = [part for path in self._list_failing_files() for part in _find_extents(path, start, size)]
+                if failed:
+                    self._on_failure()
+                    self._failed_writes += failed
+                control.send(fuse_image.REPLY.pack(request_id, bool(failed)))
+        server.wait()
+
+    def _list_failing_files(self) -> list[Path]:
+        while pattern := self._pattern:
+            with contextlib.suppress(FileNotFoundError):  # a directory was renamed meanwhile
+                return sorted(path for path in self.path.glob(pattern) if path.is_file())
+        return []
+
+    def fail_writes(self, pattern: str, on_failure: Callable[[], None] = lambda: None) -> None:
+        """Fail the writes of all present and future files that match a glob pattern, until `heal`.
+
+        Args:
+            on_failure: Called in another thread before the kernel learns of a failure.
+        """
+        self._on_failure, self._pattern = on_failure, pattern
+
+    def heal(self) -> None:
+        """Undo `fail_writes`. The page cache keeps the data that was not written, and regards it as clean."""
+        self._pattern = None
+
+    def write_back_failing_files(self) -> None:
+        """Write their dirty pages as the kernel may at any time. The next fsync of each file reports the error."""
+        for path in self._list_failing_files():
+            with contextlib.suppress(FileNotFoundError), _open_fd(path) as fd:
+                # With the flags that wait for the writes, this call would consume the error.
+                _call_libc("sync_file_range", fd, ctypes.c_int64(0), ctypes.c_int64(0), _SYNC_FILE_RANGE_WRITE)
+        in_flight = Path("/sys/block", self._get_device_name(), "inflight")
+        eventually(lambda: in_flight.read_text().split() == ["0", "0"], interval_s=0.001, what="the end of writeback")
+
+    def repeat_failed_writes(self) -> None:
+        """Make the pages of the failed writes dirty again. Their writeback causes errors that no process has seen."""
+        for path, position, _, size in list(self._failed_writes):
+            with contextlib.suppress(FileNotFoundError), _open_fd(path, os.O_RDWR) as fd:
+                os.pwrite(fd, os.pread(fd, size, position), position)
+
+    def find_lost_writes(self) -> set[Path]:
+        """Return the files whose cached data differs from the device where a write has failed.
+
+        This reads the image, because a read with O_DIRECT would write the file back and clear an error flag.
+        """
+        paths = set()
+        for path, position, device_position, size in self._failed_writes:
+            with contextlib.suppress(FileNotFoundError), _open_fd(path) as fd:
+                cached = os.pread(fd, size, position)
+                if cached != os.pread(self._image, len(cached), device_position):
+                    paths.add(path)
+        return paths
+
+
+def _find_extents(path: Path, device_position: int, size: int) -> Iterator[_Extent]:
+    """Return the parts of a file that are stored in a range of the device."""
+    buffer = bytearray(_FIEMAP_HEADER.pack(0, 1 << 62, 0, _MAX_EXTENTS) + bytes(_MAX_EXTENTS * _FIEMAP_EXTENT.size))
+    with contextlib.suppress(FileNotFoundError), _open_fd(path) as fd:
+        fcntl.ioctl(fd, _FIEMAP, buffer)
+    _, _, count, _ = _FIEMAP_HEADER.unpack_from(buffer)
+    rows = buffer[_FIEMAP_HEADER.size :][: count * _FIEMAP_EXTENT.size]
+    for position, extent_start, extent_size, flags in _FIEMAP_EXTENT.iter_unpack(rows):
+        start, end = max(device_position, extent_start), min(device_position + size, extent_start + extent_size)
+        if start < end and not flags & _EXTENT_UNKNOWN:
+            yield _Extent(path, position + start - extent_start, start, end - start)
+
+
 @contextlib.contextmanager
 def mounted(path: Path, *, size_bytes: int = 64 * MIB, inodes: int = 1024, fs_type: str = "ext4") -> Iterator[LoopDisk]:
     """Mount a new file system at `path` for the duration of the block."""
@@ -258,3 +382,8 @@ def _open_fd(path: Path, flags: int = os.O_RDONLY) -> Iterator[int]:
 
 def _run(*command: str) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
+def _call_libc(function: str, *arguments: object) -> None:
+    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
+        raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
