@@ -36,6 +36,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import NamedTuple
 
@@ -53,6 +54,7 @@ _FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878
 _SECTOR_BYTES, _WRITTEN_SECTORS_FIELD = 512, 6
 _FIEMAP, _FIEMAP_HEADER, _FIEMAP_EXTENT = 0xC020660B, struct.Struct("QQ4xII4x"), struct.Struct("QQQ16xI12x")
 _EXTENT_UNKNOWN, _MAX_EXTENTS = 0x2, 256
+_LOOKUP_THREADS, _LOOKUP_TIMEOUT_S = 16, 0.2
 _SYNC_FILE_RANGE_WRITE = 2
 _FILLER_NAME = ".filler"
 
@@ -219,6 +221,12 @@ class _Extent(NamedTuple):
     device_position: int
     size: int
 
+    def intersect(self, device_position: int, size: int) -> _Extent:
+        """Return the part in a range of the device. Its size is not positive if there is none."""
+        start = max(device_position, self.device_position)
+        end = min(device_position + size, self.device_position + self.size)
+        return _Extent(self.path, self.position + start - self.device_position, start, end - start)
+
 
 class FlakyDisk(LoopDisk):
     """A file system whose device can fail the writes to the blocks of selected files with EIO.
@@ -248,11 +256,20 @@ class FlakyDisk(LoopDisk):
                 _run("umount", "--lazy", image.name)  # the loop device keeps the file open
 
     def _reply_to_queries(self, control: socket.socket, server: subprocess.Popen[bytes]) -> None:
-        with control, contextlib.suppress(ConnectionError):
+        extents: dict[Path, list[_Extent]] = {}
+
+        def update_extents(path: Path) -> None:
+            extents[path] = _list_extents(path, self._failed_writes)
+
+        with control, ThreadPoolExecutor(_LOOKUP_THREADS) as executor, contextlib.suppress(ConnectionError):
             while query := control.recv(fuse_image.QUERY.size):
                 request_id, start, size = fuse_image.QUERY.unpack(query)
-                failed = [part for path in self._list_failing_files() for part in _find_extents(path, start, size)]
-                if failed:
+                paths = self._list_failing_files()
+                # A lookup needs the inode's lock, whose holder may be waiting for the device.
+                # After the timeout, the file's previous extents are used.
+                wait([executor.submit(update_extents, path) for path in paths], _LOOKUP_TIMEOUT_S)
+                parts = [extent.intersect(start, size) for path in paths for extent in extents.get(path, ())]
+                if failed := [part for part in parts if part.size > 0]:
                     self._on_failure()
                     self._failed_writes += failed
                 control.send(fuse_image.REPLY.pack(request_id, bool(failed)))
@@ -305,17 +322,18 @@ class FlakyDisk(LoopDisk):
         return paths
 
 
-def _find_extents(path: Path, device_position: int, size: int) -> Iterator[_Extent]:
-    """Return the parts of a file that are stored in a range of the device."""
+def _list_extents(path: Path, failed_writes: list[_Extent]) -> list[_Extent]:
+    """Return the parts of a file that have a location on the device.
+
+    When a page is written again after a failure, ext4 reports no location, although it uses the same block.
+    """
     buffer = bytearray(_FIEMAP_HEADER.pack(0, 1 << 62, 0, _MAX_EXTENTS) + bytes(_MAX_EXTENTS * _FIEMAP_EXTENT.size))
     with contextlib.suppress(FileNotFoundError), _open_fd(path) as fd:
         fcntl.ioctl(fd, _FIEMAP, buffer)
     _, _, count, _ = _FIEMAP_HEADER.unpack_from(buffer)
     rows = buffer[_FIEMAP_HEADER.size :][: count * _FIEMAP_EXTENT.size]
-    for position, extent_start, extent_size, flags in _FIEMAP_EXTENT.iter_unpack(rows):
-        start, end = max(device_position, extent_start), min(device_position + size, extent_start + extent_size)
-        if start < end and not flags & _EXTENT_UNKNOWN:
-            yield _Extent(path, position + start - extent_start, start, end - start)
+    extents = [_Extent(path, *row) for *row, flags in _FIEMAP_EXTENT.iter_unpack(rows) if not flags & _EXTENT_UNKNOWN]
+    return extents if len(extents) == count else [*extents, *{each for each in failed_writes if each.path == path}]
 
 
 @contextlib.contextmanager
