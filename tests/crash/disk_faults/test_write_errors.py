@@ -55,14 +55,19 @@ FILES = {
     "producer-snapshot": "*/*.snapshot*",
     "partition-metadata": "new-*/partition.metadata*",
     "recovery-points": f"{RECOVERY_POINTS}*",
+    "first-flushes": "first-flushes*",
     "leader-epochs": "*/leader-epoch-checkpoint*",
     "consumer-offsets": "__consumer_offsets-*/*.log",
     "transaction-state": "__transaction_state-*/*.log",
     "all-segments": "*/*.log",
     "all-files": "**/*",
 }
-UNSYNCED_FILES = {"flushed-offset": "*/flushed-offset", "first-flushes": "first-flushes"}
+UNSYNCED_FILES = {"flushed-offset": "*/flushed-offset"}
 """The broker does not sync these files, so it cannot see their errors."""
+CASES = {f"{kind}-exits": (pattern, False) for kind, pattern in FILES.items()} | {
+    f"{kind}-killed": (pattern, True) for kind, pattern in (FILES | UNSYNCED_FILES).items()
+}
+SAMPLE = {"large-batches-exits", "metadata-log-exits", "all-files-killed"}
 
 
 @pytest.fixture(params=["ext4", "xfs"])
@@ -162,11 +167,9 @@ def check_after_remount(broker: BrokerProcess, disk: FlakyDisk, workload: WriteE
     assert " ERROR " not in broker.log_text()
 
 
-@pytest.mark.sampled(one_in=13)
 @pytest.mark.parametrize(
     ("pattern", "is_killed"),
-    [pytest.param(pattern, False, id=f"{kind}-exits") for kind, pattern in FILES.items()]
-    + [pytest.param(pattern, True, id=f"{kind}-killed") for kind, pattern in (FILES | UNSYNCED_FILES).items()],
+    [pytest.param(*case, id=name, marks=() if name in SAMPLE else pytest.mark.full) for name, case in CASES.items()],
 )
 def test_write_error_loses_nothing(broker: BrokerProcess, disk: FlakyDisk, pattern: str, is_killed: bool) -> None:
     workload = start_workload(broker, is_killed=is_killed)
