@@ -242,7 +242,7 @@ def open_metadata_log(
         try:
             rewrite_unflushed(fs, path)
         except OSError as error:
-            raise StorageFailure(f"cannot write the recovered log {path}: {error}", path) from error
+            raise StorageFailure(f"cannot rewrite the log {path}: {error}", path) from error
     if is_empty:  # also completes an interrupted formatting
         replayed = None
         directory.persist_meta_properties()

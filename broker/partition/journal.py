@@ -2,7 +2,7 @@
 
 The event loop copies each append into a buffer, and a thread writes one buffer at a time. The appends that arrive
 meanwhile form the next write. Two files take turns. When one is full or old, a checkpoint flushes the logs that it
-covers, while the writes continue in the other. The files are deleted only when the journal is idle.
+covers, while the writes continue in the other. An idle journal deletes its files.
 
 An append that the journal cannot take is flushed in its own segment instead. That one rule covers a very large batch, a
 full buffer, a full journal and a full disk. It also applies backpressure, because such a flush is slower.
@@ -48,11 +48,12 @@ MIN_COMMIT_DELAY_S: Final = 0.0005
 MAX_COMMIT_DELAY_S: Final = 0.005
 COMMIT_DELAY_FRACTION: Final = 0.25
 """Of the time that a sync takes. See `Journal._delay_next_write`."""
-MIN_GENERATION_BYTES: Final = 8 * 1024 * 1024
-GENERATION_BYTES_PER_LOG: Final = 1024 * 1024
-"""A file grows until it has this much per log, which makes the cost of their flushes small."""
+MIN_GENERATION_S = 2.0
+MIN_GENERATION_BYTES = 8 * 1024 * 1024
+GENERATION_BYTES_PER_LOG = 1024 * 1024
+"""A file grows until its generation has reached all three values, which makes the cost of its checkpoint small."""
 EXPIRY_INTERVAL_FRACTION: Final = 0.4
-"""Of the checkpoint interval. An entry outlives at most four calls of `Journal.expire_entries`."""
+"""The interval of `Journal.expire_entries`, relative to the checkpoint interval. An entry survives three calls."""
 MAX_CHECKPOINT_CONCURRENCY: Final = 4
 CONCURRENT_CHECKPOINT_BYTES: Final = 4 * 1024 * 1024
 """Large flushes run one at a time, because the disk queues the journal's writes behind them."""
@@ -77,6 +78,7 @@ class _Generation:
 
     def __init__(self, file: JournalFile) -> None:
         self.file = file
+        self.started_s = asyncio.get_running_loop().time()
         self.position = 0
         self.end_offsets: dict[Partition, int] = {}
 
@@ -119,7 +121,7 @@ class Journal:
         self._active: _Generation | None = None
         self._sealed: _Generation | None = None  # its logs have yet to be flushed
         self._reusable: list[JournalFile] = []  # oldest first
-        # Those of the last two generations, which may have entries in a file that is reusable or being reused.
+        # The partitions of the last two flushed generations, whose files are reusable or being reused.
         self._flushed_partitions: tuple[set[Partition], set[Partition]] = (set(), set())
         self._checkpoint_lock = asyncio.Lock()
         self._tasks = TaskOwner("journal")
@@ -207,10 +209,8 @@ class Journal:
         if frame_bytes > max_bytes or self._is_closed or not log_dir.is_online or log_dir.journal_replay.postponed:
             return None
         if active is not None:
-            wanted_bytes = max(MIN_GENERATION_BYTES, GENERATION_BYTES_PER_LOG * len(active.end_offsets))
-            if self._sealed is None:  # otherwise the file grows until the other one is reusable
-                max_bytes = min(max_bytes, max(wanted_bytes, active.file.size_bytes))
-            if active.position + frame_bytes <= max_bytes or not active.position:
+            end_position = active.position + frame_bytes
+            if end_position <= max_bytes and (end_position <= active.file.size_bytes or self._may_grow(active)):
                 return active
             if not self._is_recycling:
                 self._is_recycling = True
@@ -222,6 +222,13 @@ class Journal:
         self._active = _Generation(JournalFile(self._fs, log_dir.path, self._next_generation, reused))
         self._next_generation += 1
         return self._active
+
+    def _may_grow(self, active: _Generation) -> bool:
+        return (
+            self._sealed is not None  # the other file is not reusable yet
+            or active.position < max(MIN_GENERATION_BYTES, GENERATION_BYTES_PER_LOG * len(active.end_offsets))
+            or asyncio.get_running_loop().time() < active.started_s + MIN_GENERATION_S
+        )
 
     def _write(
         self,

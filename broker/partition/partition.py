@@ -514,7 +514,7 @@ class Partition:
                 self.wake_waiters()  # only if more records became visible
 
     def attach_wal(self, wal: ReplicatedWal) -> None:
-        """Treat the log's records as committed, and hold all later ones until a cluster's WAL has committed them."""
+        """Hold all later records until a cluster's WAL has committed them. No earlier append may still be pending."""
         self.admission.wal = wal
         self.acknowledgement = ReplicatedAcknowledgement(self.acknowledgement, wal)
         self.on_records_stored()

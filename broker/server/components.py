@@ -259,7 +259,11 @@ class StorageComponents:
         topic_config = cache(lambda topic: self._runtime.dynamic_config.log_config(topic, image))
         await self.recovery.load(lambda tp: topic_config(tp.topic), self.stall_monitor.run_startup_step)
         if not any(self.logs.online_dirs()):
-            raise NoUsableDir("all log directories failed during log loading")
+            reasons = "; ".join(str(log_dir.failure) for log_dir in self.logs.dirs)
+            raise NoUsableDir(
+                f"all log directories failed during log loading: {reasons}; "
+                "fix the disk and start the broker again, and do not delete any *.journal file"
+            )
         if self.metadata_dir.failure is not None:
             raise self.metadata_dir.failure
 

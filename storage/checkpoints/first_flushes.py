@@ -1,10 +1,10 @@
-"""A journal of the logs that have flushed records but are not in the checkpoint files yet.
+"""A list of the logs that have flushed records but are not in the checkpoint files yet.
 
 Everything else that a flush leaves is in the partition directory. If that is removed after a crash, only this file
 distinguishes the partition from one whose log was never created. Kafka ignores it. A log directory move
 adds an entry in its destination. Startup and the offline tools find lost logs with the same functions.
 
-A log that uses the write-ahead journal also gets an entry with offset 0 when it is created. Replay takes the topic ID
+A log that uses the journal also gets an entry with offset 0 when it is created. Replay takes the topic ID
 from it, so the first append need not wait for the syncs of the log's own files.
 
 Checkpoints have no topic IDs. If a `-delete` or `-stray` directory has a log's name, the log's entry is therefore kept
@@ -48,7 +48,7 @@ def _format_entry(tp: TopicPartition, offset: int, topic_id: bytes | None) -> by
 
 
 def _read_entries(fs: FileSystem, log_dir: str) -> tuple[dict[TopicPartition, int], dict[TopicPartition, bytes | None]]:
-    """Return the offsets and the topic IDs in the journal."""
+    """Return the offsets and the topic IDs in the file."""
     try:
         with closing(fs.open(os.path.join(log_dir, FIRST_FLUSHES_FILE), writable=False)) as file:
             content = file.read_at(min(file.size(), MAX_CHECKPOINT_BYTES), 0)
@@ -62,7 +62,7 @@ def _read_entries(fs: FileSystem, log_dir: str) -> tuple[dict[TopicPartition, in
 
 
 def read_first_flushes(fs: FileSystem, log_dir: str) -> dict[TopicPartition, int]:
-    """Return the offsets in the journal of `log_dir`, skipping invalid entries. May raise OSError."""
+    """Return the offsets in the file of `log_dir`, skipping invalid entries. May raise OSError."""
     return _read_entries(fs, log_dir)[0]
 
 
@@ -93,7 +93,7 @@ def was_never_written(fs: FileSystem, path: str) -> bool:
 def select_lost_logs(
     fs: FileSystem, log_dir: str, names: Iterable[str], offsets: Mapping[TopicPartition, int]
 ) -> dict[TopicPartition, int]:
-    """Return the entries of the journal whose partition has neither a segment nor a future log.
+    """Return the entries whose partition has neither a segment nor a future log.
 
     Call it only after an unclean shutdown. Otherwise Kafka may have used the directory since they were written.
 
@@ -153,7 +153,7 @@ class MissingLogs:
     def includes(self, tp: TopicPartition, topic_id: bytes | None) -> bool:
         """Return whether a partition's log is missing.
 
-        The recovery point may belong to a deleted topic of the same name. The topic ID in the journal decides. Without
+        The recovery point may belong to a deleted topic of the same name. The topic ID of the entry decides. Without
         one, a `-delete` or `-stray` directory explains the recovery point, unless one has the partition's own topic ID.
 
         Args:
@@ -171,7 +171,7 @@ class MissingLogs:
         self._missing.discard(tp)
 
 
-class FirstFlushJournal:
+class FirstFlushes:
     """The `first-flushes` file of a log directory. Thread-safe; all methods may block and raise OSError.
 
     A flush's entry is appended afterwards and is not fsynced, so it survives a process crash and is never too early.
@@ -208,7 +208,7 @@ class FirstFlushJournal:
         return all(offsets.get(tp, 0) >= offset for offsets in self.checkpoints)
 
     def record(self, tp: TopicPartition, offset: int, topic_id: bytes | None) -> None:
-        """Append an entry, unless the journal or the checkpoints already show that the log has records.
+        """Append an entry, unless the file or the checkpoints already show that the log has records.
 
         Args:
             offset: The partition's log is durable below this offset.

@@ -108,7 +108,7 @@ def write_partition_metadata(fs: FileSystem, directory: str, topic_id: bytes) ->
     """Atomically write `partition.metadata` without an fsync.
 
     Creating a topic must not cost one fsync per partition. The log's first flush makes the file durable. If power fails
-    before that flush, the log is empty and the file is missing, and both are recreated.
+    before that flush, the topic ID is taken from `first-flushes` or from the metadata log.
 
     Args:
         directory: Partition directory path.

@@ -11,8 +11,8 @@ See Rebello and others, "Can Applications Recover from fsync Failures?" (2020).
 
 from __future__ import annotations
 
-import os.path
 from bisect import bisect_left
+from collections.abc import Mapping
 from contextlib import closing, suppress
 
 from odradek.protocol.records.errors import CorruptBatch
@@ -28,6 +28,7 @@ from odradek.storage.segment.names import (
     PARTITION_METADATA,
     SNAPSHOT_SUFFIX,
     TIME_INDEX_SUFFIX,
+    SegmentFileName,
     parse_segment_file,
 )
 
@@ -35,12 +36,15 @@ CHUNK_BYTES = 2 * 1024 * 1024
 """The largest unit of the page cache. Linux evicts only the units that a range covers completely."""
 
 
-def rewrite_file(fs: FileSystem, path: str, start: int = 0) -> None:
-    """Write a file's content again, from the byte position `start`, and sync it. Blocks and may raise OSError."""
+def rewrite_file(fs: FileSystem, path: str, start: int = 0, *, sync: bool = True) -> None:
+    """Write a file's content again, from the byte position `start`. Blocks and may raise OSError.
+
+    Args:
+        sync: If False, the pages only become dirty, so that the next sync of the file writes them.
+    """
+    # 1. Collect an error that no process has seen. It would otherwise fail the next sync, even on a healthy disk.
+    fs.take_write_error(path)
     with closing(fs.open(path)) as file:
-        # 1. Collect an error that no process has seen. It would otherwise fail the next sync, even on a healthy disk.
-        with suppress(OSError):
-            file.sync()
         size = file.size()
         for chunk_start in range(start - start % CHUNK_BYTES, size, CHUNK_BYTES):
             position = max(start, chunk_start)
@@ -49,11 +53,15 @@ def rewrite_file(fs: FileSystem, path: str, start: int = 0) -> None:
             fs.drop_cached(path, chunk_start, CHUNK_BYTES)
             if position + len(data) == size or data != bytes(CHUNK_BYTES):  # a sparse file must not grow
                 file.write_at(data, position)
-        file.sync()
+        if sync:
+            file.sync()
 
 
 def rewrite_unflushed(fs: FileSystem, directory: str, recovery_point: int = 0) -> None:
-    """Rewrite the parts of a log that are not known to be flushed. Its batches and its topic ID are then durable.
+    """Rewrite the parts of a log that are not known to be flushed.
+
+    Its batches are then durable, and so are the topic ID and the file names that they need. The log's next flush syncs
+    the other files, so a log without unflushed batches costs no sync.
 
     Args:
         directory: The partition directory of a log that is not open. The caller must sync its parent.
@@ -66,35 +74,49 @@ def rewrite_unflushed(fs: FileSystem, directory: str, recovery_point: int = 0) -
     flushed_offset = recovery_point
     if FLUSHED_OFFSET_FILE in names and (recorded := read_flushed_offset(fs, directory)) is not None:
         flushed_offset = (min if recorded.is_truncated else max)(recovery_point, recorded.offset)
-    files = {name: file for name in names if (file := parse_segment_file(name)) is not None and not file.suffix}
-    base_offsets = [file.base_offset for file in files.values() if file.extension == LOG_SUFFIX]
+    files = {file: f"{directory}/{name}" for name in names if (file := parse_segment_file(name)) and not file.suffix}
+    base_offsets = [file.base_offset for file in files if file.extension == LOG_SUFFIX]
+    if not base_offsets:
+        return
     # A roll changes the files of the previous segment, even if all of its batches were flushed.
-    segments = base_offsets[max(bisect_left(base_offsets, flushed_offset) - 1, 0) :]
-    has_new_files = not segments or segments[-1] >= flushed_offset
-    starts = {
-        name: _find_position(fs, os.path.join(directory, name), file.base_offset, flushed_offset)
-        for name, file in files.items()
-        if file.extension == LOG_SUFFIX and file.base_offset in segments
-    }
-    is_flushed = not has_new_files and recovery_point >= flushed_offset and set(starts.values()) == {None}
-    for name, (base_offset, extension, _) in files.items():
-        path = os.path.join(directory, name)
-        if base_offset not in segments or (extension == SNAPSHOT_SUFFIX and base_offset < flushed_offset):
-            continue
-        if extension in (INDEX_SUFFIX, TIME_INDEX_SUFFIX) and base_offset == segments[-1]:
-            if not is_flushed or fs.take_write_error(path):  # closing an index changes it, even after its flush
-                fs.unlink(path)  # recovery rebuilds these large, sparse files, and a new file has no unreported error
-                with suppress(DiskFull):
-                    fs.write_file(path, b"", sync=False)
-        elif not is_flushed and (start := starts.get(name, 0)) is not None:
-            rewrite_file(fs, path, start)
-    if PARTITION_METADATA in names and flushed_offset <= min(base_offsets, default=flushed_offset):
-        rewrite_file(fs, os.path.join(directory, PARTITION_METADATA))
-    if has_new_files:
+    first_base_offset = base_offsets[max(bisect_left(base_offsets, flushed_offset) - 1, 0)]
+    files = {file: path for file, path in files.items() if file.base_offset >= first_base_offset}
+    has_unflushed_batches = _rewrite_batches(fs, files, flushed_offset)
+    has_new_files = base_offsets[-1] >= flushed_offset
+    is_flushed = not has_unflushed_batches and not has_new_files and recovery_point >= flushed_offset
+    for (base_offset, extension, _), path in files.items():
+        if extension in (INDEX_SUFFIX, TIME_INDEX_SUFFIX) and base_offset == base_offsets[-1]:
+            is_empty = not has_unflushed_batches and base_offset == flushed_offset
+            if fs.take_write_error(path) or not (is_flushed or is_empty):  # closing an index changes it after its flush
+                _reset_index(fs, path)
+        elif extension != LOG_SUFFIX and not is_flushed:
+            if extension != SNAPSHOT_SUFFIX or base_offset >= flushed_offset:
+                rewrite_file(fs, path, sync=False)
+    if PARTITION_METADATA in names and flushed_offset <= base_offsets[0]:
+        rewrite_file(fs, f"{directory}/{PARTITION_METADATA}", sync=has_unflushed_batches)
+    if has_new_files and has_unflushed_batches:
         fs.sync_dir(directory)
 
 
-def _find_position(fs: FileSystem, path: str, base_offset: int, offset: int) -> int | None:
+def _rewrite_batches(fs: FileSystem, files: Mapping[SegmentFileName, str], flushed_offset: int) -> bool:
+    """Rewrite and sync the segments among `files` from an offset on, and return whether there was anything to write."""
+    has_written = False
+    for file, path in files.items():
+        if file.extension == LOG_SUFFIX:
+            if (start := _find_unflushed_position(fs, path, file.base_offset, flushed_offset)) is not None:
+                rewrite_file(fs, path, start)
+                has_written = True
+    return has_written
+
+
+def _reset_index(fs: FileSystem, path: str) -> None:
+    """Replace an index of the active segment with an empty file. It is large and sparse, and recovery rebuilds it."""
+    fs.unlink(path)
+    with suppress(DiskFull):
+        fs.write_file(path, b"", sync=False)
+
+
+def _find_unflushed_position(fs: FileSystem, path: str, base_offset: int, offset: int) -> int | None:
     """Return the position after a segment's batches below `offset`, or None if no bytes follow them."""
     position = 0
     with suppress(OSError), closing(fs.open(path.removesuffix(LOG_SUFFIX) + INDEX_SUFFIX, writable=False)) as index:

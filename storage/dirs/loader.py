@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 
 from odradek.config.views import LogConfig
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, move_aside
@@ -216,8 +217,8 @@ class LogDirLoader:
 
     def replay_journal(self, *, rewrites_logs: bool = True) -> None:
         """Run the steps of `plan_replay` in the calling thread."""
-        for (step,) in self.plan_replay(rewrites_logs=rewrites_logs):
-            step()
+        for call in chain.from_iterable(self.plan_replay(rewrites_logs=rewrites_logs)):
+            call()
 
     def plan_replay(self, thread_count: int = 1, *, rewrites_logs: bool = True) -> Iterator[list[Callable[[], None]]]:
         """Yield the steps that replay the journal, even if it is now disabled. They block and fail like `mark_in_use`.
@@ -238,15 +239,17 @@ class LogDirLoader:
             )
             for log in self.logs_to_load
         ]
-        steps: list[Callable[[], None]] = []
+
+        def plan(step: Callable[[], None], count: int = 1) -> list[Callable[[], None]]:
+            return [partial(self._run_replay_step, step)] * min(count, thread_count) if self.failure is None else []
+
         if rewrites_logs and targets and not self.had_clean_shutdown:
-            steps = [self.log_dir.sync, partial(replay.plan_rewrites, targets)]
-        steps += [partial(replay.restore, targets, had_clean_shutdown=self.had_clean_shutdown), replay.finish]
-        for step in steps:
-            if self.failure is None:
-                yield [partial(self._run_replay_step, step)]
-            if self.failure is None and (count := min(thread_count, len(replay.unsynced_logs))):
-                yield [partial(self._run_replay_step, replay.sync_logs)] * count
+            replay.plan_rewrites(targets)
+            yield plan(self.log_dir.sync)
+            yield plan(replay.sync_logs, len(replay.unsynced_logs))
+        yield plan(partial(replay.restore, targets, had_clean_shutdown=self.had_clean_shutdown))
+        yield plan(replay.sync_logs, len(replay.unsynced_logs))
+        yield plan(replay.finish)
 
     def _run_replay_step(self, step: Callable[[], None]) -> None:
         try:
@@ -278,11 +281,11 @@ class LogDirLoader:
 
     def _apply_first_flushes(self, names: Sequence[str]) -> None:
         """Treat the first flush of a log that has no segment as checkpointed, so that the log counts as lost."""
-        journal = self.log_dir.first_flushes
-        journal.load()
-        if self.had_clean_shutdown or not journal.offsets:
+        first_flushes = self.log_dir.first_flushes
+        first_flushes.load()
+        if self.had_clean_shutdown or not first_flushes.offsets:
             return
-        lost = select_lost_logs(self._fs, self.log_dir.path, names, journal.offsets)
+        lost = select_lost_logs(self._fs, self.log_dir.path, names, first_flushes.offsets)
         self.recovery_points, self.high_watermarks = (
             {**offsets, **{tp: max(offset, offsets.get(tp, 0)) for tp, offset in lost.items()}}
             for offsets in (self.recovery_points, self.high_watermarks)

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_offsets, write_offsets
-from odradek.storage.checkpoints.first_flushes import FirstFlushJournal
+from odradek.storage.checkpoints.first_flushes import FirstFlushes
 from odradek.storage.checkpoints.metadata_files import (
     MetaProperties,
     has_clean_shutdown,
@@ -116,7 +116,7 @@ class LogDir:
         self._unloaded_log_kinds = {log_kind}  # not fully loaded yet, so they may still need recovery
         self._opened_log_kinds: set[str] = set()  # loading has started, so their files may have changed
         self.offline_logs: dict[TopicPartition, OfflineLog] = {}  # written by LogManager
-        self.first_flushes = FirstFlushJournal(fs, path, self.disk.threads.create_lock())
+        self.first_flushes = FirstFlushes(fs, path, self.disk.threads.create_lock())
         self.journal_replay = JournalReplay(fs, path)
         self.unreadable_checkpoints: set[str] = set()  # file names
         self._stored_checkpoints: dict[str, dict[TopicPartition, int]] = {}  # as read at startup or written since

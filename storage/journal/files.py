@@ -105,7 +105,7 @@ class JournalFile:
         self._reused = reused
         self._file: File | None = None
         self.size_bytes: int = 0 if reused is None else reused.size_bytes
-        self._used_bytes: int = 0 if reused is None else reused._used_bytes  # only zeros follow them
+        self._used_bytes: int = 0 if reused is None else reused._used_bytes  # the rest of the file is zeros
 
     def write(self, frame: bytearray, position: int, sequence: int) -> None:
         """Complete a buffer from `create_frame` in place, and write and sync it.

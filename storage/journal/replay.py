@@ -130,7 +130,7 @@ class JournalReplay:
                     self._incomplete[target.tp] = target
             except OSError as error:
                 self.unsynced_logs.clear()
-                raise StorageFailure(f"cannot write the recovered log {target.path}: {error}", target.path) from error
+                raise StorageFailure(f"cannot rewrite the log {target.path}: {error}", target.path) from error
 
     def finish(self) -> None:
         """Remove the journal unless a log is postponed."""
@@ -163,7 +163,7 @@ class JournalReplay:
         by_id: dict[tuple[bytes | None, int], _LogReplay] = {}
         for target in targets:
             log = _LogReplay(self._fs, target, is_read_only=is_read_only)
-            topic_id = log.recover_topic_id()
+            topic_id = log.read_topic_id()
             if topic_id is not None or target.recovery_point:  # a new log may have no topic ID yet
                 by_id[topic_id, target.tp.partition] = log
         buffered_bytes = 0
@@ -200,27 +200,24 @@ class _LogReplay:
         self.target = target
         self._first: JournalEntry | None = None  # the location of `_data`
         self._data = bytearray()
+        self._lost_topic_id: bytes | None = None
         self._base_offsets: list[int] = []
         self._roll_markers: set[int] = set()
         self.unsynced_paths: set[str] = set()
         self.restored_bytes = 0
         self.has_diverged = self.is_disk_full = False
 
-    def recover_topic_id(self) -> bytes | None:
-        """Return the log's topic ID. That of a new log is written again if a power failure has removed it."""
-        target = self.target
+    def read_topic_id(self) -> bytes | None:
+        """Return the log's topic ID. That of a new log is also known if a power failure has removed its file."""
         with suppress(CorruptCheckpoint):
-            if topic_id := read_partition_metadata(self._fs, target.path):
+            if topic_id := read_partition_metadata(self._fs, self.target.path):
                 return topic_id
-        if target.new_topic_id is not None and not self._is_read_only:
-            try:
-                write_partition_metadata(self._fs, target.path, target.new_topic_id)
-                self.unsynced_paths.add(os.path.join(target.path, PARTITION_METADATA))
-            except DiskFull:
-                self.is_disk_full = True
-        return target.new_topic_id
+        self._lost_topic_id = self.target.new_topic_id
+        return self._lost_topic_id
 
     def sync(self) -> None:
+        if not self.target.recovery_point:  # the log may be new
+            self.unsynced_paths.add(os.path.join(self.target.path, PARTITION_METADATA))
         for path in sorted(self.unsynced_paths):
             with closing(self._fs.open(path)) as file:
                 file.sync()
@@ -262,6 +259,10 @@ class _LogReplay:
                 self._fs.open(path, create=True).close()
                 base_offsets.append(entry.segment_base_offset)
         if not self.has_diverged and self._is_unflushed(entry.segment_base_offset) and not self._is_compacted(entry):
+            if self._lost_topic_id is not None:  # after the segment, whose absence would then look like its loss
+                write_partition_metadata(self._fs, self.target.path, self._lost_topic_id)
+                self._lost_topic_id = None
+                self.unsynced_paths.add(path)
             with closing(self._fs.open(path)) as file:
                 # An append that bypassed the journal may be lost. No later one was acknowledged in that case.
                 if entry.position <= file.size():

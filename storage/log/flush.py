@@ -26,7 +26,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from odradek.config.constants import LONG_MAX
-from odradek.storage.checkpoints.first_flushes import FirstFlushJournal
+from odradek.storage.checkpoints.first_flushes import FirstFlushes
 from odradek.storage.checkpoints.flush_state import FlushedOffset, remove_roll_markers, write_flushed_offset
 from odradek.storage.env.disk_fs import find_disk
 from odradek.storage.env.fs import File
@@ -239,9 +239,9 @@ class LogDurability:
         self._state.on_rolled = on_rolled
         self._state.on_writeback_due = on_writeback_due
 
-    def record_first_flush_in(self, journal: FirstFlushJournal) -> None:
+    def record_first_flush_in(self, first_flushes: FirstFlushes) -> None:
         """Leave evidence of flushed records outside the partition directory."""
-        self._state.first_flushes = journal
+        self._state.first_flushes = first_flushes
 
     def require_roll_markers(self) -> None:
         """Mark every segment that rolls before it is flushed, because a journal is replayed only into those."""

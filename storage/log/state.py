@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogConfig
-from odradek.storage.checkpoints.first_flushes import FirstFlushJournal
+from odradek.storage.checkpoints.first_flushes import FirstFlushes
 from odradek.storage.checkpoints.flush_state import remove_roll_markers
 from odradek.storage.delivery.watermark import DeliveryTracker
 from odradek.storage.env.clock import Clock, Rng
@@ -121,7 +121,7 @@ class LogState(LocalLog):
         # See odradek.storage.checkpoints.flush_state.
         self.recorded_flush_offset = 0
         self.roll_markers: tuple[int, ...] = ()
-        self.first_flushes: FirstFlushJournal | None = None  # set for the current log of a partition
+        self.first_flushes: FirstFlushes | None = None  # set for the current log of a partition
         self.may_have_been_compacted = True  # cleared by loading a log that has no cleaner checkpoint
         self.last_flush_ms = clock.now_ms()  # written by flush
         self.on_rolled: Callable[[], None] = _noop  # set by LogDurability.set_callbacks

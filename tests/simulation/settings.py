@@ -113,6 +113,7 @@ CONSTANTS = {
     "storage.log.direct_writes.MAX_INLINE_WRITE_BYTES": (0, 200),
     "broker.coordinator.group.consumer.target_assignment.MAX_INLINE_COST": (0,),
     "storage.journal.files.MAX_FILE_BYTES": (4 * KIB, 16 * KIB, 64 * KIB),
+    "broker.partition.journal.MIN_GENERATION_S": (0.0,),
     "broker.partition.journal.MIN_GENERATION_BYTES": (8 * KIB,),
     "broker.partition.journal.GENERATION_BYTES_PER_LOG": (KIB,),
     "broker.partition.journal.MAX_BATCH_BYTES": (150, 500),

@@ -42,7 +42,7 @@ from odradek.broker.api.produce.validation import (
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
-from odradek.broker.partition.acknowledgement import PENDING
+from odradek.broker.partition.acknowledgement import DONE
 from odradek.broker.partition.errors import (
     NotEnoughReplicas,
     NotLeader,
@@ -267,7 +267,7 @@ class ProduceApi:
         batch.result.base_offset = result.base_offset
         batch.result.log_append_time_ms = result.log_append_time_ms
         batch.result.log_start_offset = result.log_start_offset
-        if partition.check_replicas(result.last_offset + 1, acks) == PENDING:
+        if partition.check_replicas(result.last_offset + 1, acks) != DONE:
             pending = call.unacknowledged.setdefault(partition, PendingAppends())
             pending.batches.append(batch)
             pending.end_offset = max(pending.end_offset, result.last_offset + 1)  # a duplicate has an earlier offset

@@ -32,7 +32,8 @@ class Change(NamedTuple):
 def replay_journals(fs: FileSystem, log_dirs: Iterable[str]) -> list[Change]:
     """Replay and remove the journals before a tool rewrites logs, because their entries refer to byte positions.
 
-    The originals are saved, because damage to other files can keep an entry from being replayed.
+    As at startup, the unflushed data of every log is written again, and the indexes of its active segment are reset.
+    The journals are saved, because damage to other files can keep an entry from being replayed.
 
     Raises:
         OSError, StorageFailure: A journal is still needed, so no log may be changed.
@@ -41,7 +42,7 @@ def replay_journals(fs: FileSystem, log_dirs: Iterable[str]) -> list[Change]:
     for log_dir in log_dirs:
         for path in list_journal_files(fs, log_dir):
             save_original(fs, path)
-        if restored_bytes := replay_journal(fs, log_dir).restored_bytes:
+        if restored_bytes := replay_journal(fs, log_dir, rewrites_logs=True).restored_bytes:
             changes.append(Change("restored", log_dir, f"{restored_bytes} bytes that only the journal holds"))
     return changes
 

@@ -140,7 +140,7 @@ def check_journal(fs: FileSystem, path: str, findings: FindingCollector) -> File
         return fs
     overlay = OverlayFileSystem(fs)
     try:
-        replay = replay_journal(overlay, path)
+        replay = replay_journal(overlay, path, rewrites_logs=False)
     except StorageFailure as failure:
         findings.add(Finding(True, "unreadable", path, None, str(failure), StartupAction.FAIL_DIRECTORY))
         return overlay

@@ -156,8 +156,11 @@ def discover_logs(fs: FileSystem, path: str) -> LogDirLoader:
     return loader
 
 
-def replay_journal(fs: FileSystem, path: str) -> JournalReplay:
+def replay_journal(fs: FileSystem, path: str, *, rewrites_logs: bool) -> JournalReplay:
     """Replay and remove a log directory's journal as startup does. This changes `fs`, so a prediction needs an overlay.
+
+    Args:
+        rewrites_logs: See `LogDirLoader.plan_replay`.
 
     Raises:
         StorageFailure: The journal is still needed, because of an I/O error or a full disk.
@@ -165,9 +168,9 @@ def replay_journal(fs: FileSystem, path: str) -> JournalReplay:
     loader = _create_loader(fs, path)
     with _without_logging():
         loader.discover_logs()
-        loader.replay_journal(rewrites_logs=not isinstance(fs, OverlayFileSystem))
+        loader.replay_journal(rewrites_logs=rewrites_logs)
     if loader.failure is not None or loader.log_dir.journal_replay.postponed:
-        raise loader.failure or StorageFailure("no space to replay the journal", path)
+        raise loader.failure or StorageFailure("no space to write the unflushed records", path)
     return loader.log_dir.journal_replay
 
 

@@ -65,7 +65,7 @@ THREAD_SAFE = {
     # Single appends and removals, by the thread of an isolated disk and by the purge.
     "LogDeletionQueue._postponed_renames",
     # Guarded by locks.
-    "FirstFlushJournal",
+    "FirstFlushes",
     "HeldDir",
     "HeldFiles",
     "LogDir._last_checkpoints",

@@ -313,6 +313,7 @@ async def test_a_file_is_reused_once_it_is_large_enough_for_its_logs(node):
     for _ in range(5 * MIN_GENERATION_BYTES // MAX_BATCH_BYTES):
         node.append(partition, bytes(MAX_BATCH_BYTES // 2))
         await node.wait_for_acknowledgement(partition)
+        advance_loop_time(0.1)
         await settle()
     assert [path.stat().st_size // MIN_GENERATION_BYTES for path in node.list_files()] in ([0, 1], [1, 0], [1, 1])
 

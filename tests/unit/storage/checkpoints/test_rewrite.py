@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 from pathlib import Path
 
@@ -90,21 +89,15 @@ def test_a_truncation_overrides_a_higher_recovery_point(open_log, rewrite):
     assert rewrite(recovery_point=5) == {"00.log": 2 * BATCH_BYTES}
 
 
-@pytest.mark.parametrize("failure_count", [1, 2])
-def test_only_the_error_of_an_earlier_write_is_ignored(tmp_path, failure_count):
-    errors = [OSError(errno.EIO, "injected")] * failure_count
-
-    def run_sync(sync, fd, path):
-        if errors:
-            raise errors.pop()
-
-    (path := tmp_path / "file").write_bytes(b"data")
-    try:
-        rewrite_file(PosixFileSystem(run_sync), str(path))
-    except OSError:
-        assert failure_count == 2
-    else:
-        assert failure_count == 1
+@pytest.mark.parametrize("state", ["empty", "flushed", "rolled"])
+def test_a_log_without_unflushed_batches_needs_no_sync(open_log, tmp_path, state):
+    log, synced = open_log(topic_id=TOPIC_ID), []
+    append_batches(log, 0 if state == "empty" else 3)
+    log.flush()
+    if state == "rolled":
+        log.roll()
+    rewrite_unflushed(PosixFileSystem(lambda sync, fd, path: synced.append(path)), log.path, log.log_end_offset)
+    assert not synced
 
 
 def test_a_sparse_file_stays_sparse(tmp_path):

@@ -143,6 +143,17 @@ def test_a_failed_sync_during_replay_keeps_the_journal(directory):
     assert read_files(directory, "*.journal")
 
 
+async def test_a_new_log_without_entries_is_loaded_empty_although_its_high_watermark_was_checkpointed(tmp_path):
+    node = JournalHarness(tmp_path)
+    await node.produce(await node.create_topic("other"))
+    await node.produce(node.create_new_topic(journal_enable=False), 2)
+    node.logs.write_checkpoints("replication-offset-checkpoint")
+    node.crash_fs.write_crash_image(str(tmp_path / "crashed"), None)
+    await node.close()
+    with load(tmp_path / "crashed/a") as logs:
+        assert logs.logs[TP].log_end_offset == 0
+
+
 async def test_a_log_whose_records_are_only_in_the_journal_is_no_unused_duplicate(tmp_path):
     node = JournalHarness(tmp_path)
     node.hold_flushes()
@@ -205,7 +216,7 @@ def test_a_replayed_log_is_synced_again_only_if_recovery_removes_a_stale_file(di
     if stale_file:
         (directory / "t-0" / stale_file).touch()
     with load(directory, FaultyFS(PosixFileSystem(lambda sync, fd, path: synced.append(Path(path))))):
-        # The rewrite syncs the surviving segment twice and the directory once.
-        assert [synced.count(path) for path in sorted(directory.glob("t-0/*.log"))] == [3, 1, 1]
+        # The rewrite also syncs the surviving segment and the directory.
+        assert [synced.count(path) for path in sorted(directory.glob("t-0/*.log"))] == [2, 1, 1]
         assert synced.count(directory / "t-0") == (3 if stale_file else 2)
         assert synced.count(directory) == 2  # for the partition directories, and for the deleted journal
