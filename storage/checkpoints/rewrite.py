@@ -12,7 +12,6 @@ See Rebello and others, "Can Applications Recover from fsync Failures?" (2020).
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Mapping
 from contextlib import closing, suppress
 
 from odradek.protocol.records.errors import CorruptBatch
@@ -24,6 +23,7 @@ from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.names import (
     FLUSHED_OFFSET_FILE,
     INDEX_SUFFIX,
+    INDEX_SUFFIXES,
     LOG_SUFFIX,
     PARTITION_METADATA,
     SNAPSHOT_SUFFIX,
@@ -81,32 +81,25 @@ def rewrite_unflushed(fs: FileSystem, directory: str, recovery_point: int = 0) -
     # A roll changes the files of the previous segment, even if all of its batches were flushed.
     first_base_offset = base_offsets[max(bisect_left(base_offsets, flushed_offset) - 1, 0)]
     files = {file: path for file, path in files.items() if file.base_offset >= first_base_offset}
-    has_unflushed_batches = _rewrite_batches(fs, files, flushed_offset)
+    has_unflushed_batches = False
+    for file, path in files.items():
+        if (start := _find_unflushed_position(fs, path, file, flushed_offset)) is not None:
+            rewrite_file(fs, path, start)
+            has_unflushed_batches = True
     has_new_files = base_offsets[-1] >= flushed_offset
     is_flushed = not has_unflushed_batches and not has_new_files and recovery_point >= flushed_offset
     for (base_offset, extension, _), path in files.items():
+        is_snapshot = extension == SNAPSHOT_SUFFIX
         if extension in (INDEX_SUFFIX, TIME_INDEX_SUFFIX) and base_offset == base_offsets[-1]:
             is_empty = not has_unflushed_batches and base_offset == flushed_offset
             if fs.take_write_error(path) or not (is_flushed or is_empty):  # closing an index changes it after its flush
                 _reset_index(fs, path)
-        elif extension != LOG_SUFFIX and not is_flushed:
-            if extension != SNAPSHOT_SUFFIX or base_offset >= flushed_offset:
-                rewrite_file(fs, path, sync=False)
+        elif not is_flushed and (extension in INDEX_SUFFIXES or (is_snapshot and base_offset >= flushed_offset)):
+            rewrite_file(fs, path, sync=False)
     if PARTITION_METADATA in names and flushed_offset <= base_offsets[0]:
         rewrite_file(fs, f"{directory}/{PARTITION_METADATA}", sync=has_unflushed_batches)
     if has_new_files and has_unflushed_batches:
         fs.sync_dir(directory)
-
-
-def _rewrite_batches(fs: FileSystem, files: Mapping[SegmentFileName, str], flushed_offset: int) -> bool:
-    """Rewrite and sync the segments among `files` from an offset on, and return whether there was anything to write."""
-    has_written = False
-    for file, path in files.items():
-        if file.extension == LOG_SUFFIX:
-            if (start := _find_unflushed_position(fs, path, file.base_offset, flushed_offset)) is not None:
-                rewrite_file(fs, path, start)
-                has_written = True
-    return has_written
 
 
 def _reset_index(fs: FileSystem, path: str) -> None:
@@ -116,16 +109,18 @@ def _reset_index(fs: FileSystem, path: str) -> None:
         fs.write_file(path, b"", sync=False)
 
 
-def _find_unflushed_position(fs: FileSystem, path: str, base_offset: int, offset: int) -> int | None:
-    """Return the position after a segment's batches below `offset`, or None if no bytes follow them."""
-    position = 0
+def _find_unflushed_position(fs: FileSystem, path: str, file: SegmentFileName, offset: int) -> int | None:
+    """Return the position after the batches below `offset`, or None if no bytes follow or the file is no `.log`."""
+    if file.extension != LOG_SUFFIX:
+        return None
+    position, relative_offset = 0, offset - file.base_offset
     with suppress(OSError), closing(fs.open(path.removesuffix(LOG_SUFFIX) + INDEX_SUFFIX, writable=False)) as index:
 
         def read_entry(slot: int) -> tuple[int, ...]:
             return OFFSET_ENTRY.unpack(index.read_at(OFFSET_ENTRY.size, slot * OFFSET_ENTRY.size))
 
         slots = range(index.size() // OFFSET_ENTRY.size)  # the unused slots at the end are zero
-        if count := bisect_left(slots, True, key=lambda slot: not 0 < read_entry(slot)[0] < offset - base_offset):
+        if count := bisect_left(slots, True, key=lambda slot: not 0 < read_entry(slot)[0] < relative_offset):
             position = max(read_entry(count - 1)[1], 0)
     with closing(LogFile(fs, path, fs.file_size(path))) as log, suppress(CorruptBatch):
         for start, header in log.headers(position):

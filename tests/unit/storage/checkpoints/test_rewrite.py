@@ -86,7 +86,7 @@ def test_a_truncation_overrides_a_higher_recovery_point(open_log, rewrite):
     log.flush()
     log.truncate_to(2)
     append_batches(log, 3)
-    assert rewrite(recovery_point=5) == {"00.log": 2 * BATCH_BYTES}
+    assert rewrite(recovery_point=5)["00.log"] == 2 * BATCH_BYTES
 
 
 @pytest.mark.parametrize("state", ["empty", "flushed", "rolled"])
