@@ -43,7 +43,7 @@ EUCLEAN: int = getattr(errno, "EUCLEAN", errno.EIO)
 
 # --- reads, writes and durability ---
 
-_SYNC_FILE_RANGE_WRITE_AND_WAIT = 7
+_SYNC_FILE_RANGE_WAIT_BEFORE = 1
 
 if hasattr(os, "pwritev"):
     preadv: Callable[[int, Sequence[memoryview], int], int] = os.preadv
@@ -103,15 +103,15 @@ def write_synced(fd: int, data: bytes | bytearray | memoryview, position: int) -
 
 
 def take_write_error(fd: int) -> bool:
-    """Write a file back, and return whether that or an unreported earlier writeback has failed. This resets the error.
+    """Return whether a writeback of a file has failed without being reported, and reset that error.
 
-    Unlike an fsync, it makes nothing durable, and costs little if no page is dirty. It returns False except on Linux.
+    Unlike an fsync, this writes nothing. It returns False except on Linux.
     """
     if (sync_file_range := _linux_function("sync_file_range")) is None:
         return False
     import ctypes
 
-    has_failed = sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), _SYNC_FILE_RANGE_WRITE_AND_WAIT)
+    has_failed = sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), _SYNC_FILE_RANGE_WAIT_BEFORE)
     return bool(has_failed) and ctypes.get_errno() in (errno.EIO, errno.ENOSPC)
 
 

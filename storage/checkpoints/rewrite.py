@@ -14,11 +14,11 @@ from __future__ import annotations
 from bisect import bisect_left
 from contextlib import closing, suppress
 
+from odradek.protocol.records.batch import HEADER_SIZE
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.checkpoints.flush_state import read_flushed_offset
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import DiskFull
-from odradek.storage.segment.indexes import OFFSET_ENTRY
+from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.names import (
     FLUSHED_OFFSET_FILE,
@@ -42,11 +42,15 @@ def rewrite_file(fs: FileSystem, path: str, start: int = 0, *, sync: bool = True
     Args:
         sync: If False, the pages only become dirty, so that the next sync of the file writes them.
     """
-    # 1. Collect an error that no process has seen. It would otherwise fail the next sync, even on a healthy disk.
-    fs.take_write_error(path)
     with closing(fs.open(path)) as file:
+        # 1. Collect an error that no process has seen. It would otherwise fail the next sync, even on a healthy disk.
+        if sync:
+            with suppress(OSError):
+                file.sync()  # this also lets step 2 evict the pages that became dirty again after their failure
+        else:
+            fs.take_write_error(path)
         size = file.size()
-        for chunk_start in range(start - start % CHUNK_BYTES, size, CHUNK_BYTES):
+        for chunk_start in range(start - start % CHUNK_BYTES, size, CHUNK_BYTES) if start < size else ():
             position = max(start, chunk_start)
             data = file.read_at(chunk_start + CHUNK_BYTES - position, position)
             # 2. Evict the pages, because the file system's state for them may also assume that their write succeeded.
@@ -89,42 +93,41 @@ def rewrite_unflushed(fs: FileSystem, directory: str, recovery_point: int = 0) -
     has_new_files = base_offsets[-1] >= flushed_offset
     is_flushed = not has_unflushed_batches and not has_new_files and recovery_point >= flushed_offset
     for (base_offset, extension, _), path in files.items():
-        is_snapshot = extension == SNAPSHOT_SUFFIX
-        if extension in (INDEX_SUFFIX, TIME_INDEX_SUFFIX) and base_offset == base_offsets[-1]:
-            is_empty = not has_unflushed_batches and base_offset == flushed_offset
-            if fs.take_write_error(path) or not (is_flushed or is_empty):  # closing an index changes it after its flush
-                _reset_index(fs, path)
-        elif not is_flushed and (extension in INDEX_SUFFIXES or (is_snapshot and base_offset >= flushed_offset)):
-            rewrite_file(fs, path, sync=False)
+        is_derived = extension in INDEX_SUFFIXES or (extension == SNAPSHOT_SUFFIX and base_offset >= flushed_offset)
+        # Closing an index changes it, so even that of a flushed log can have an error.
+        if is_derived and (not is_flushed or fs.take_write_error(path)):
+            rewrite_file(fs, path, _find_derived_start(fs, path), sync=False)
     if PARTITION_METADATA in names and flushed_offset <= base_offsets[0]:
         rewrite_file(fs, f"{directory}/{PARTITION_METADATA}", sync=has_unflushed_batches)
     if has_new_files and has_unflushed_batches:
         fs.sync_dir(directory)
 
 
-def _reset_index(fs: FileSystem, path: str) -> None:
-    """Replace an index of the active segment with an empty file. It is large and sparse, and recovery rebuilds it."""
-    fs.unlink(path)
-    with suppress(DiskFull):
-        fs.write_file(path, b"", sync=False)
+def _find_derived_start(fs: FileSystem, path: str) -> int:
+    """Return 0, or the size of an index that is still preallocated. Recovery truncates and rebuilds such an index."""
+    if not path.endswith((INDEX_SUFFIX, TIME_INDEX_SUFFIX)):
+        return 0
+    with closing(fs.open(path, writable=False)) as file:
+        size = file.size()
+        return 0 if any(file.read_at(TIME_ENTRY.size, max(size - TIME_ENTRY.size, 0))) else size
 
 
 def _find_unflushed_position(fs: FileSystem, path: str, file: SegmentFileName, offset: int) -> int | None:
     """Return the position after the batches below `offset`, or None if no bytes follow or the file is no `.log`."""
     if file.extension != LOG_SUFFIX:
         return None
-    position, relative_offset = 0, offset - file.base_offset
+    position, relative_offset, size = 0, offset - file.base_offset, fs.file_size(path)
     with suppress(OSError), closing(fs.open(path.removesuffix(LOG_SUFFIX) + INDEX_SUFFIX, writable=False)) as index:
 
         def read_entry(slot: int) -> tuple[int, ...]:
             return OFFSET_ENTRY.unpack(index.read_at(OFFSET_ENTRY.size, slot * OFFSET_ENTRY.size))
 
-        slots = range(index.size() // OFFSET_ENTRY.size)  # the unused slots at the end are zero
+        slots = range(min(index.size() // OFFSET_ENTRY.size, size // HEADER_SIZE))  # any unused slots are zero
         if count := bisect_left(slots, True, key=lambda slot: not 0 < read_entry(slot)[0] < relative_offset):
             position = max(read_entry(count - 1)[1], 0)
-    with closing(LogFile(fs, path, fs.file_size(path))) as log, suppress(CorruptBatch):
+    with closing(LogFile(fs, path, size)) as log, suppress(CorruptBatch):
         for start, header in log.headers(position):
             if header.last_offset >= offset:
                 break
             position = start + header.size_bytes
-    return position if position < log.size else None
+    return position if position < size else None

@@ -192,7 +192,7 @@ class DiskFileSystem:
     read_file = _route("read_file", is_read=True, before=IoQueue.ensure_created)
     realpath = _route("realpath", is_read=True)
     space = _route("space", is_read=True)
-    take_write_error = _route("take_write_error")
+    take_write_error = _route("take_write_error", is_read=True)
 
     _lock = _route("lock")
     make_dirs = _route("make_dirs")

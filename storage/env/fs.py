@@ -320,7 +320,7 @@ class FileSystem(Protocol):
         ...
 
     def take_write_error(self, path: str) -> bool:
-        """Write a file back without a sync, and return whether it has an unreported error, which is then reset."""
+        """Return whether a writeback of a file has failed without being reported, and reset that error."""
         ...
 
     def drop_cached(self, path: str, position: int, size: int) -> None:

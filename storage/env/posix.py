@@ -445,7 +445,7 @@ class PosixFileSystem:
             os.close(fd)
 
     def take_write_error(self, path: str) -> bool:
-        """Write a file back without a sync, and return whether it has an unreported error, which is then reset."""
+        """Return whether a writeback of a file has failed without being reported, and reset that error."""
         with closing(self.open(path, writable=False)) as file:
             return _platform.take_write_error(file.fd)
 

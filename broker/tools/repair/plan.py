@@ -32,7 +32,7 @@ class Change(NamedTuple):
 def replay_journals(fs: FileSystem, log_dirs: Iterable[str]) -> list[Change]:
     """Replay and remove the journals before a tool rewrites logs, because their entries refer to byte positions.
 
-    As at startup, the unflushed data of every log is written again, and the indexes of its active segment are reset.
+    As at startup, the unflushed data of every log is first written again, without any change.
     The journals are saved, because damage to other files can keep an entry from being replayed.
 
     Raises:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,7 @@ def rewrite(monkeypatch, tmp_path):
             positions.setdefault(name[18:] if name[0] == "0" else name, position)
             write_at(file, data, position)
 
-        contents = {path: path.read_bytes() for path in tmp_path.glob("t-0/*.log")}
+        contents = {path: path.read_bytes() for path in tmp_path.glob("t-0/*")}
         with monkeypatch.context() as patch:
             patch.setattr(PosixFile, "write_at", record)
             rewrite_unflushed(PosixFileSystem(), str(tmp_path / "t-0"), recovery_point)
@@ -54,16 +55,16 @@ def test_a_segment_is_rewritten_from_its_first_unflushed_batch(open_log, rewrite
     if not has_index:
         next(tmp_path.glob("t-0/*.index")).unlink()
     assert rewrite() == {"00.log": flushed_count * BATCH_BYTES}
-    assert not any(path.stat().st_size for path in tmp_path.glob("t-0/*index"))
 
 
-def test_a_flushed_and_checkpointed_log_is_not_changed(open_log, rewrite, tmp_path):
+def test_a_flushed_and_checkpointed_log_is_rewritten_only_where_it_has_an_error(open_log, rewrite, monkeypatch):
     log = open_log(topic_id=TOPIC_ID, index_interval_bytes=100)
     append_batches(log, 10)
     log.flush()
-    indexes = {path: path.read_bytes() for path in tmp_path.glob("t-0/*index")}
+    log.close()
     assert rewrite(recovery_point=10) == {}
-    assert indexes == {path: path.read_bytes() for path in indexes}
+    monkeypatch.setattr(PosixFileSystem, "take_write_error", lambda fs, path: path.endswith(".timeindex"))
+    assert rewrite(recovery_point=10) == {"00.timeindex": 0}
 
 
 def test_a_new_log_is_rewritten_with_its_topic_id(open_log, rewrite):
@@ -98,6 +99,19 @@ def test_a_log_without_unflushed_batches_needs_no_sync(open_log, tmp_path, state
         log.roll()
     rewrite_unflushed(PosixFileSystem(lambda sync, fd, path: synced.append(path)), log.path, log.log_end_offset)
     assert not synced
+
+
+@pytest.mark.parametrize("failure_count", [1, 2])
+def test_only_the_error_of_an_earlier_write_is_ignored(tmp_path, failure_count):
+    errors = [OSError("injected")] * failure_count
+
+    def run_sync(sync, fd, path):
+        if errors:
+            raise errors.pop()
+
+    (path := tmp_path / "file").write_bytes(b"data")
+    with pytest.raises(OSError, match="injected") if failure_count == 2 else nullcontext():
+        rewrite_file(PosixFileSystem(run_sync), str(path))
 
 
 def test_a_sparse_file_stays_sparse(tmp_path):

@@ -434,13 +434,13 @@ def test_duplicate_log_error_names_both_paths(manager_with_move, start, tmp_path
     first = tmp_path / "b" / future if suffix else tmp_path / "a" / "t-0"
     second = tmp_path / ("b" if suffix else "c") / f"t-0{suffix}"
     shutil.copytree(first, second)
-    paths = [path for path in tmp_path.glob("*/t-0*/*") if path.suffix not in (".index", ".timeindex")]
-    before = [path.read_bytes() for path in paths]  # the indexes are reset, because recovery rebuilds them
+    before = {path: path.read_bytes() for path in sorted(tmp_path.rglob("*")) if path.is_file() and "t-0" in str(path)}
     with pytest.raises(DuplicateLog) as caught:
         start()
     assert str(first) in str(caught.value)
     assert str(second) in str(caught.value)
-    assert [path.read_bytes() for path in paths] == before
+    after = {path: path.read_bytes() for path in sorted(tmp_path.rglob("*")) if path.is_file() and "t-0" in str(path)}
+    assert after == before
     shutil.rmtree(second)
     assert list(start().logs) == [TP]
 
