@@ -12,6 +12,7 @@ See KIP-112, KIP-858 and Kafka's LogManager.
 
 from __future__ import annotations
 
+import errno
 import logging
 import os.path
 from collections.abc import Callable, Mapping
@@ -182,6 +183,8 @@ class LogDir:
         except OSError as error:
             location = "" if error.filename in (None, self.path) else f" ({error.filename})"
             reason = f"cannot use log directory {self.path}: {error.strerror or error}{location}"
+            if error.errno in (errno.EIO, errno.ENOSPC):
+                reason += "; check the disk and the volume that holds it, and do not delete any *.journal file"
             raise StorageFailure(reason, self.path) from error
 
     def try_write(self) -> bool:

@@ -88,7 +88,7 @@ class PosixFile:
     def write_at(self, data: Buffer, position: int) -> None:
         """Write all of `data` at `position` or raise."""
         try:
-            written = pwrite(self.fd, data, position)
+            written = self.track(pwrite, self.fd, data, position)
             if written != len(data):
                 self._write_remaining(data, written, position)
         except OSError as error:
@@ -99,7 +99,7 @@ class PosixFile:
     def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
         """Write all `buffers` consecutively starting at `position`, or raise OSError."""
         total = sum(map(len, buffers))
-        if len(buffers) <= IOV_MAX and pwritev(self.fd, buffers, position) == total:
+        if len(buffers) <= IOV_MAX and self.track(pwritev, self.fd, buffers, position) == total:
             return
         for buffer in buffers:
             self._write_remaining(buffer, 0, position)

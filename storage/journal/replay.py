@@ -216,9 +216,10 @@ class _LogReplay:
         return self._lost_topic_id
 
     def sync(self) -> None:
+        paths = sorted(self.unsynced_paths)
         if not self.target.recovery_point:  # the log may be new
-            self.unsynced_paths.add(os.path.join(self.target.path, PARTITION_METADATA))
-        for path in sorted(self.unsynced_paths):
+            paths.append(os.path.join(self.target.path, PARTITION_METADATA))
+        for path in paths:
             with closing(self._fs.open(path)) as file:
                 file.sync()
         self._fs.sync_dir(self.target.path)

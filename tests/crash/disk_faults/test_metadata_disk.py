@@ -1,8 +1,9 @@
-"""Tests that a failure of the metadata log's disk makes the broker log the cause and exit with status 1."""
+"""The broker reports a stall of the metadata log's disk. After a failure, it logs the cause and exits with status 1."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 
 from tests.crash.disk_faults.harness import CLEAN_SHUTDOWN_FILE, NO_PERIODIC_CHECKPOINTS
 from tests.support.brokers.process import BrokerProcess
-from tests.support.clients.raw_client import ConnectionClosed, RawClient
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually
 from tests.support.faults.mounts import LoopDisk
 from tests.support.formats import batches
 
@@ -58,3 +59,19 @@ def test_broker_exits_when_metadata_write_fails(broker: BrokerProcess, disk: Loo
     with RawClient((broker.host, broker.port)) as client:
         assert client.topic_names() in ({"t", *names}, {"t", *names, f"more-{len(names)}"})
     assert broker.stop() == 0
+
+
+def test_a_frozen_disk_that_has_blocked_an_append_is_reported(broker: BrokerProcess, disk: LoopDisk) -> None:
+    broker.properties["odradek.log.dir.stall.timeout.ms"] = "500"
+    broker.start()
+    with broker.connect() as client, ThreadPoolExecutor() as pool:
+        client.create_topic("t")
+        client.append("t", batches.from_values("opens the segment"))
+        disk.freeze()
+        try:
+            append = pool.submit(client.append, "t", batches.from_values("blocks the event loop"))
+            assert not wait([append], 2).done
+        finally:
+            disk.thaw()
+        assert append.result() == 1
+    eventually(lambda: "log directory responds again" in broker.log_text())

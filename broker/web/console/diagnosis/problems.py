@@ -109,7 +109,7 @@ class Problem(Enum):
     SLOW_DISK = ProblemType(
         _WARNING,
         "SlowSync ProducersWaitForDisk",
-        "Check the disk with iostat -x. If this broker saturates it, add a log directory or set producer quotas.",
+        "Check dmesg and iostat -x. If this broker saturates the disk, add a log directory or set producer quotas.",
     )
     MOVE_STALLED = ProblemType(
         _WARNING,
