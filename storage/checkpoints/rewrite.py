@@ -74,30 +74,34 @@ def rewrite_unflushed(fs: FileSystem, directory: str, recovery_point: int = 0) -
     Raises:
         OSError: The disk still fails, or is full.
     """
-    names = [entry.name for entry in fs.list_dir(directory) if entry.is_file]
+    sizes = {entry.name: entry.size_bytes for entry in fs.list_dir(directory) if entry.is_file}
     flushed_offset = recovery_point
-    if FLUSHED_OFFSET_FILE in names and (recorded := read_flushed_offset(fs, directory)) is not None:
+    if FLUSHED_OFFSET_FILE in sizes and (recorded := read_flushed_offset(fs, directory)) is not None:
         flushed_offset = (min if recorded.is_truncated else max)(recovery_point, recorded.offset)
-    files = {file: f"{directory}/{name}" for name in names if (file := parse_segment_file(name)) and not file.suffix}
+    files = {file: name for name in sizes if (file := parse_segment_file(name)) and not file.suffix}
     base_offsets = [file.base_offset for file in files if file.extension == LOG_SUFFIX]
     if not base_offsets:
         return
     # A roll changes the files of the previous segment, even if all of its batches were flushed.
     first_base_offset = base_offsets[max(bisect_left(base_offsets, flushed_offset) - 1, 0)]
-    files = {file: path for file, path in files.items() if file.base_offset >= first_base_offset}
+    paths = {
+        file: f"{directory}/{name}"
+        for file, name in files.items()
+        if sizes[name] and file.base_offset >= first_base_offset
+    }
     has_unflushed_batches = False
-    for file, path in files.items():
+    for file, path in paths.items():
         if (start := _find_unflushed_position(fs, path, file, flushed_offset)) is not None:
             rewrite_file(fs, path, start)
             has_unflushed_batches = True
     has_new_files = base_offsets[-1] >= flushed_offset
     is_flushed = not has_unflushed_batches and not has_new_files and recovery_point >= flushed_offset
-    for (base_offset, extension, _), path in files.items():
+    for (base_offset, extension, _), path in paths.items():
         is_derived = extension in INDEX_SUFFIXES or (extension == SNAPSHOT_SUFFIX and base_offset >= flushed_offset)
         # Closing an index changes it, so even that of a flushed log can have an error.
         if is_derived and (not is_flushed or fs.take_write_error(path)):
             rewrite_file(fs, path, _find_derived_start(fs, path), sync=False)
-    if PARTITION_METADATA in names and flushed_offset <= base_offsets[0]:
+    if PARTITION_METADATA in sizes and flushed_offset <= base_offsets[0]:
         rewrite_file(fs, f"{directory}/{PARTITION_METADATA}", sync=has_unflushed_batches)
     if has_new_files and has_unflushed_batches:
         fs.sync_dir(directory)
