@@ -57,7 +57,7 @@ def leave_offset_commits_in_the_buffer() -> None:
 
 
 def trust_the_page_cache() -> None:
-    def sync_file(fs: FileSystem, path: str, start: int = 0) -> None:
+    def sync_file(fs: FileSystem, path: str, start: int = 0, **options) -> None:
         with closing(fs.open(path)) as file:
             file.sync()
 
