@@ -205,6 +205,8 @@ def open_metadata_log(
     stats: StorageStats,
     has_partition_logs: Callable[[], bool],
     bootstrap: Sequence[object] = (),
+    *,
+    rewrites_log: bool = True,
 ) -> MetadataLog:
     """Verify and open the metadata log, formatting it if it is new. Blocks while reading the whole log.
 
@@ -212,6 +214,7 @@ def open_metadata_log(
         directory: The open result of `find_metadata_dir`.
         has_partition_logs: Returns whether partition logs exist. If they do, an empty metadata log is an error.
         bootstrap: The bootstrap records to store if the directory is new. The default is the latest feature levels.
+        rewrites_log: False for a prediction, which would take the writes of `rewrite_unflushed` for repairs.
 
     Returns:
         The open log, ready for `load`.
@@ -238,7 +241,7 @@ def open_metadata_log(
         check_can_serve_alone(fs, replayed.image, config)
     # Nothing has been written up to here.
     directory.begin_loading(METADATA_LOG_KIND)
-    if not is_new and not directory.had_clean_shutdown:
+    if rewrites_log and not is_new and not directory.had_clean_shutdown:
         try:
             rewrite_unflushed(fs, path)
         except OSError as error:

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from odradek.config.views import LogConfig
+from odradek.storage.checkpoints.rewrite import rewrite_unflushed
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from tests.support.harnesses.clocks import ManualClock
@@ -299,6 +300,8 @@ def test_records_that_a_restart_exposes_survive_if_every_append_is_flushed(disk,
     log = disk.open(config)
     append_batches(log, count)
     log.close_without_flush()
+    rewrite_unflushed(disk.fs, log.path)  # startup runs these two steps before it loads a log
+    disk.fs.sync_dir(disk.fs.root)
     check(disk.open(config))
     disk.after_power_failures(check, config)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.partition.journal import MAX_BATCH_BYTES
 from odradek.broker.tools.verify import overlay
 from odradek.broker.tools.verify.verifier import LogDirVerifier
 from odradek.storage.env.posix import PosixFileSystem
@@ -31,7 +32,8 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Image:
             client.create_topic("t", len(LOGS))
             for number in range(BATCH_COUNT):
                 for partition in range(len(LOGS)):
-                    client.append("t", batches.from_values(f"value-{partition}-{number}"), partition=partition)
+                    value = f"value-{partition}-{number}".ljust(0 if number else MAX_BATCH_BYTES)
+                    client.append("t", batches.from_values(value), partition=partition)
         broker.kill()
         return read_image(broker.data_directory)
 
@@ -77,7 +79,7 @@ def test_verify_checks_the_logs_as_they_are_after_the_replay(cut, tmp_path, monk
 
 
 def test_repair_replays_the_journal_before_it_rewrites_a_segment(killed, cut, tmp_path):
-    image = damage_record(cut, SEGMENT, b"value-0-0")  # the first append to a log bypasses the journal
+    image = damage_record(cut, SEGMENT, b"value-0-0")  # this large batch has bypassed the journal
     root = write(tmp_path, image)
     status, planned = repair(root)
     assert (status, read_image(root)) == (1, image)

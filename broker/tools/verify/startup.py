@@ -232,6 +232,7 @@ def load_metadata(
                 config,
                 StorageStats(),
                 lambda: has_partition_logs,
+                rewrites_log=False,
             )
             image, _ = log.load()
             return LoadOutcome(overlay, path, log.partition_log), image
