@@ -135,6 +135,8 @@ def test_lost_share_state_is_detected(broker_factory: BrokerFactory, rng: random
         with workload.broker_outage():
             broker.kill()
             delete_journal(broker)
+            for path in broker.data_directory.glob(f"{STATE_TOPIC}-*/flushed-offset"):
+                path.unlink()  # the saved copy has none if it was never flushed
             shutil.copytree(saved, broker.data_directory, dirs_exist_ok=True)
             for name in ("recovery-point-offset-checkpoint", "replication-offset-checkpoint"):
                 (broker.data_directory / name).unlink(missing_ok=True)  # or the broker would notice the loss

@@ -66,6 +66,7 @@ THREAD_SAFE = {
     "LogDeletionQueue._postponed_renames",
     # Guarded by locks.
     "FirstFlushes",
+    "WritebackPlan._failure",
     "HeldDir",
     "HeldFiles",
     "LogDir._last_checkpoints",

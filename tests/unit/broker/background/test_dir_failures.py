@@ -352,8 +352,8 @@ async def test_directory_failure_during_bulk_creation_is_handled_on_event_loop(h
     delta = MetadataDelta(created_topics=(many,), created_partitions=tuple(iter_partition_deltas(many)))
 
     async def run_io(call: Callable[[], Any]) -> Any:
-        result = call()
-        assert harness.host.logs.dirs[1].is_online, "only the event loop may take it offline"
+        was_online, result = harness.host.logs.dirs[1].is_online, call()
+        assert harness.host.logs.dirs[1].is_online == was_online, "only the event loop may take it offline"
         return result
 
     await harness.host.hosting.prepare_update(delta, harness.host.current_image, run_io)
