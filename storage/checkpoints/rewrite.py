@@ -101,6 +101,8 @@ def rewrite_unflushed(fs: FileSystem, directory: str, recovery_point: int = 0) -
         # Closing an index changes it, so even that of a flushed log can have an error.
         if is_derived and (not is_flushed or fs.take_write_error(path)):
             rewrite_file(fs, path, _find_derived_start(fs, path), sync=False)
+    if FLUSHED_OFFSET_FILE in sizes and fs.take_write_error(path := f"{directory}/{FLUSHED_OFFSET_FILE}"):
+        rewrite_file(fs, path, sync=False)  # no flush syncs this file, so none has taken its error
     if PARTITION_METADATA in sizes and flushed_offset <= base_offsets[0]:
         rewrite_file(fs, f"{directory}/{PARTITION_METADATA}", sync=has_unflushed_batches)
     if has_new_files and has_unflushed_batches:

@@ -63,8 +63,8 @@ def test_a_flushed_and_checkpointed_log_is_rewritten_only_where_it_has_an_error(
     log.flush()
     log.close()
     assert rewrite(recovery_point=10) == {}
-    monkeypatch.setattr(PosixFileSystem, "take_write_error", lambda fs, path: path.endswith(".timeindex"))
-    assert rewrite(recovery_point=10) == {"00.timeindex": 0}
+    monkeypatch.setattr(PosixFileSystem, "take_write_error", lambda fs, path: not path.endswith(".index"))
+    assert rewrite(recovery_point=10) == {"00.timeindex": 0, "10.snapshot": 0, "flushed-offset": 0}
 
 
 def test_a_new_log_is_rewritten_with_its_topic_id(open_log, rewrite):
