@@ -408,7 +408,10 @@ class LogDir:
             self._write_or_raise_storage_failure(retain)
 
     def record_new_logs(self, topic_ids: Mapping[TopicPartition, bytes]) -> None:
-        """Let registered, new logs use the journal before their first flush. Blocks and raises like `sync`."""
+        """Durably list new logs in `first-flushes`, so that they can use the journal before their first flush.
+
+        The logs must already be registered, or a checkpoint could remove their entries. Blocks and raises like `sync`.
+        """
         record = partial(self.first_flushes.record_new_logs, topic_ids)
         self.disk.run_unless_stalled(partial(self._write_or_raise_storage_failure, record), lambda _: None)
 

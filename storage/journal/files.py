@@ -116,7 +116,7 @@ class JournalFile:
         _FRAME_FIELDS.pack_into(frame, _CRC_BYTES, self._generation, sequence, len(frame) - _FRAME_HEADER_BYTES)
         # The checksum keeps the GIL, because regaining it from a busy event loop would take longer.
         frame[:_CRC_BYTES] = crc32c(memoryview(frame)[_CRC_BYTES:], 0, 0).to_bytes(_CRC_BYTES, "big")
-        frame += bytes(-len(frame) % BLOCK_BYTES)
+        frame += bytes(round_up_to_blocks(len(frame)) - len(frame))
         self._used_bytes = max(self._used_bytes, position + len(frame))
         try:
             file = self._file or self._open()
