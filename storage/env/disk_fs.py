@@ -206,6 +206,7 @@ class DiskFileSystem:
 def _open(disk: Disk, open_file: Callable[[], PosixFile], path: str) -> PosixFile:
     file = cast(PosixFile, disk.run_with_emergency_space(open_file, path))
     file.retry_when_full, file.track = disk.run_with_emergency_space, disk.tracker.track
+    file.on_slow_write = disk.tracker.record
     if disk.queue is not None:
         _platform.disable_atime(file.fd)  # or a read from the page cache could wait for the journal
     return file

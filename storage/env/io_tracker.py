@@ -29,6 +29,11 @@ class IoTracker:
         seconds, self._longest_s = self._longest_s, 0.0
         return float(seconds)
 
+    def record(self, seconds: Any) -> None:
+        """Include an operation that has ended in `pop_longest_seconds`."""
+        if seconds > self._longest_s:
+            self._longest_s = seconds
+
     def track(self, operation: Callable[..., Any], *arguments: Any) -> Any:
         """Return `operation(*arguments)`, and include it in `blocked_seconds`. Nested calls count as part of it."""
         thread = self._get_thread_id()
@@ -38,6 +43,5 @@ class IoTracker:
         try:
             return operation(*arguments)
         finally:
-            if (seconds := self._monotonic_s() - start_s) > self._longest_s:
-                self._longest_s = seconds
+            self.record(self._monotonic_s() - start_s)
             del self._starts[thread]

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from os import pread, pwrite
+from time import monotonic  # noqa: TID251 - only the real file system uses it
 from typing import Any, TypeVar
 
 from odradek import _platform
@@ -21,6 +22,7 @@ from odradek.storage.errors import DESCRIPTOR_ERRNOS, SPACE_ERRNOS, SyncFailed
 T = TypeVar("T")
 
 READ_ONLY_FLAGS = os.O_RDONLY | os.O_NONBLOCK  # without O_NONBLOCK, opening a FIFO would block until it has a writer
+SLOW_WRITE_S = 0.1  # the lowest stall timeout
 
 RunSync = Callable[[Callable[[int], None], int, str], None]
 """Called as (sync function, descriptor, path) to run an fsync or fdatasync, for example to time it."""
@@ -29,6 +31,10 @@ RunSync = Callable[[Callable[[int], None], int, str], None]
 def default_run_sync(sync: Callable[[int], None], fd: int, path: str) -> None:
     """Call `sync` without instrumentation."""
     sync(fd)
+
+
+def _ignore(seconds: float) -> None:
+    pass
 
 
 def _sync(run_sync: RunSync, sync: Callable[[int], None], fd: int, path: str) -> None:
@@ -53,6 +59,7 @@ class PosixFile:
         "_pinned_files",
         "_run_sync",
         "fd",
+        "on_slow_write",
         "path",
         "retry_when_full",
         "track",
@@ -67,6 +74,7 @@ class PosixFile:
         self.fd = fd  # -1 once closed
         self.retry_when_full: Callable[[Callable[[], None], str], object] | None = None  # set by DiskFileSystem
         self.track: Callable[..., Any] = operator.call  # DiskFileSystem sets this to `IoTracker.track`
+        self.on_slow_write: Callable[[float], None] = _ignore  # and this to `IoTracker.record`
         self._pin_count = 0
         self._is_close_requested = False
 
@@ -88,7 +96,10 @@ class PosixFile:
     def write_at(self, data: Buffer, position: int) -> None:
         """Write all of `data` at `position` or raise."""
         try:
-            written = self.track(pwrite, self.fd, data, position)
+            start_s = monotonic()  # `track` would make small appends 7% slower
+            written = pwrite(self.fd, data, position)
+            if (seconds := monotonic() - start_s) >= SLOW_WRITE_S:
+                self.on_slow_write(seconds)
             if written != len(data):
                 self._write_remaining(data, written, position)
         except OSError as error:

@@ -42,7 +42,9 @@ from tests.support.faults import mounts
 
 JOURNAL_ON, JOURNAL_OFF = "journal", "no journal"
 TOPIC = "load"
-WARM_UP_S, TURN_S = 0.5, 2.0
+TURN_S = 2.0
+WARM_UP_S = 3.0
+"""Includes the first flush of each new log, which older versions perform before their first acknowledgement."""
 SUSTAINED_TURNS = 30
 MIN_LOAD_BEFORE_KILL_S = 5.0
 NEW_PARTITIONS, SLOW_SYNC_MS = 1000, 25
