@@ -37,8 +37,11 @@ def _route(name: str, *, is_read: bool = False, before: Callable[[IoQueue, str],
 
     def routed(self: DiskFileSystem, path: str, *args: Any, **kwargs: Any) -> Any:
         disk = self.disk_for(path)
-        method, queue = getattr((is_unlink and disk.held_files) or self.posix, name), disk.queue
-        if queue is None:
+
+        def method(*args: Any, **kwargs: Any) -> Any:  # a backup may have begun while the operation was queued
+            return getattr((is_unlink and disk.held_files) or self.posix, name)(*args, **kwargs)
+
+        if (queue := disk.queue) is None:
             return disk.run_with_emergency_space(partial(method, path, *args, **kwargs), path)
 
         def run() -> Any:

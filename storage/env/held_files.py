@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os.path
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from typing import NamedTuple, TypeVar
 
 from odradek.storage.env.posix import PosixFileSystem
@@ -119,10 +120,16 @@ class HeldFiles:
 
     def unlink(self, path: str) -> None:
         """Unlink a file, or retain it if it is held."""
-        if self._find(path) is not None:
+        if os.path.dirname(path) not in self._dirs:
+            return self._posix.unlink(path)
+        # Without the lock, a compaction could rename a held file to this name between the check and the unlink.
+        # A rename must not wait while a large file is freed, so an open descriptor postpones that.
+        with ExitStack() as stack:
+            with suppress(OSError):
+                stack.callback(self._posix.open(path, writable=False).close)
             with self._lock:
                 self._retain(path)
-        self._posix.unlink(path)
+                self._posix.unlink(path)
 
     def rename(self, source: str, target: str) -> None:
         """Rename a file or a directory, and update the locations of the held files."""
