@@ -19,7 +19,7 @@ from odradek.broker.background.log_io import DurabilityManager, FsyncMetrics
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.background.retention import RetentionManager
-from odradek.broker.metadata.last_backup import get_last_backup_ms
+from odradek.broker.metadata.backup_state import BackupState, get_backup_state
 from odradek.broker.monitoring.coordinators import Coordinators
 from odradek.broker.monitoring.health_history import HealthHistory
 from odradek.broker.monitoring.lag.history import LagHistory
@@ -244,10 +244,12 @@ class MonitoredComponents:
         return self.cluster is not None
 
     @property
-    def last_backup_ms(self) -> int | None:
-        """The time of the last complete backup, or 0 if there has been none. None in a cluster and during startup."""
-        coordinators = self.get_coordinators()
-        return None if coordinators is None or self.is_clustered else get_last_backup_ms(coordinators.image)
+    def backup_state(self) -> BackupState | None:
+        """Includes a failure that no client has reported. None in a cluster and during startup."""
+        if (coordinators := self.get_coordinators()) is None or self.backups is None:
+            return None
+        state = get_backup_state(coordinators.image)
+        return state._replace(failure=state.failure or self.backups.failure)
 
     @property
     def is_large(self) -> bool:

@@ -1,11 +1,12 @@
 """The routes that `odradek backup create` uses. They are served even when the console is disabled.
 
-`POST /backup` responds with the archive. The client then sends the backup's time to `POST /backup/result` if it has
-stored the archive, or gets the reason for an incomplete one from `GET /backup/result`.
+`POST /backup` responds with the archive. `GET /backup/result` returns the reason for an incomplete one. The client
+finally sends `{"timeMs": N, "maxLogBytes": N}` or `{"failure": TEXT}` to `POST /backup/result`.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
@@ -80,9 +81,17 @@ class BackupRoutes:
         if request.method == "GET":
             return text_response(manager.failure)
         try:
-            await manager.confirm(int(request.body[:20]))
+            match json.loads(request.body):
+                case {"failure": str(reason)}:
+                    await manager.record_failure(reason)
+                case {"timeMs": int(time_ms), "maxLogBytes": int(max_log_bytes)}:
+                    await manager.record_success(time_ms, max_log_bytes)
+                case int(time_ms):  # from version 0.4.0
+                    await manager.record_success(time_ms, 0)
+                case _:
+                    raise ValueError
         except ValueError:
-            raise HttpError("400 Bad Request", "expected the time of the backup in milliseconds") from None
+            raise HttpError("400 Bad Request", "expected the result of a backup") from None
         except (BackupError, MetadataError) as error:
             raise HttpError(CONFLICT, str(error)) from None
         return text_response("ok")

@@ -59,6 +59,7 @@ _MARKER_BYTES: Final = 78
 _MAX_MARKER_ATTEMPTS: Final = 100
 _SEARCH_BYTES: Final = 1 << 14
 _MAX_END_CANDIDATES: Final = 16
+_MAX_STREAM_RANGES: Final = 1000  # the last range includes all later ones
 _MAX_EMBEDDED_BYTES: Final = 16 << 20  # a longer run of batches is not taken for a record value
 _CANDIDATE_COST: Final = 256  # the budget charged for each header that a search examines, in bytes
 # A marker's record: its length, three zero fields, the key (ABORT or COMMIT), the value and no headers.
@@ -226,6 +227,89 @@ def iter_segment(
             pending = None
         yield item
     yield from _with_end(pending, end_offset)
+
+
+class StreamChecker:
+    """Finds the damaged offsets of a log that can be read only once, in order. It buffers no more than a header.
+
+    It is less exact than `iter_segment`: after a corrupt length or base offset, a range can include intact batches.
+
+    Args:
+        end_offset: The log end offset.
+    """
+
+    def __init__(self, end_offset: int) -> None:
+        self._end_offset = end_offset
+        self._ranges: list[range] = []
+        self._next_offset = 0
+        self._follows_damage = False
+        self._unread_bytes = 0  # of the segment
+        self._buffer = b""
+        self._open_batch: BatchView | None = None  # continues in the next chunk
+        self._missing_bytes = self._crc = 0  # of that batch
+
+    def begin_segment(self, base_offset: int, size: int) -> None:
+        """Announce the next `.log`, whose bytes must all be passed to `update`."""
+        if base_offset < self._next_offset:
+            self._next_offset, self._follows_damage, end_offset = base_offset, True, self._next_offset
+            self._advance(end_offset, base_offset)
+        self._advance(base_offset, base_offset)
+        self._unread_bytes = size
+
+    def update(self, chunk: bytes) -> None:
+        """Check the next bytes of the segment."""
+        self._unread_bytes -= len(chunk)
+        data = self._buffer + chunk
+        start = self._continue_batch(data, 0)
+        while start < len(data) and (start + HEADER_SIZE <= len(data) or not self._unread_bytes):
+            batch = self._parse_header(data, start)
+            if batch is not None and start + batch.size > len(data):
+                checked_start = MAGIC_OFFSET if batch.is_legacy else CRC_DATA_START
+                self._open_batch, self._missing_bytes, self._crc = batch, batch.size - checked_start, 0
+                start = self._continue_batch(data, start + checked_start)
+            elif batch is not None and batch.has_valid_crc():
+                self._advance(batch.base_offset, batch.last_offset + 1)
+                start += batch.size
+            else:
+                self._follows_damage = True
+                match = _V2_PATTERN.search(data, start + 1 + MAGIC_OFFSET)
+                start = max(start + 1, len(data) - HEADER_SIZE) if match is None else match.start() - MAGIC_OFFSET
+        self._buffer = data[start:]
+
+    def finish(self) -> list[range]:
+        """Return the ranges of offsets that have damage, in ascending order."""
+        self._advance(self._end_offset, self._end_offset)
+        return self._ranges
+
+    def _parse_header(self, data: bytes, start: int) -> BatchView | None:
+        try:
+            batch = BatchView(data, start)
+        except CorruptBatch:
+            return None
+        is_in_range = self._next_offset <= batch.base_offset <= batch.last_offset < self._end_offset
+        return batch if is_in_range and start + batch.size <= len(data) + self._unread_bytes else None
+
+    def _continue_batch(self, data: bytes, start: int) -> int:
+        """Consume the bytes of the open batch, if there is one, and return the position after them."""
+        batch, end = self._open_batch, min(start + self._missing_bytes, len(data))
+        if batch is not None:
+            part = memoryview(data)[start:end]
+            self._crc = crc32(part, self._crc) if batch.is_legacy else crc32c(part, self._crc)
+            self._missing_bytes -= len(part)
+            if not self._missing_bytes:
+                self._open_batch = None
+                if self._crc == batch.header().crc:
+                    self._advance(batch.base_offset, batch.last_offset + 1)
+                else:
+                    self._follows_damage = True
+        return end
+
+    def _advance(self, intact_offset: int, next_offset: int) -> None:
+        """End any damaged range before `intact_offset`. Damaged bytes count as one offset even if none is missing."""
+        if self._follows_damage:
+            start = self._ranges.pop().start if len(self._ranges) == _MAX_STREAM_RANGES else self._next_offset
+            self._ranges.append(range(start, max(intact_offset, start + 1)))
+        self._next_offset, self._follows_damage = next_offset, False
 
 
 def _is_malformed_marker(batch: BatchView) -> bool:

@@ -19,7 +19,8 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar, cast, get_origin, get_typ
 
 from odradek.broker.background.backup.errors import BackupError
 from odradek.protocol.records.crc import crc32c
-from odradek.storage.segment.names import LEADER_EPOCH_CHECKPOINT, is_valid_topic_name, parse_segment_file
+from odradek.storage.segment.damage import StreamChecker
+from odradek.storage.segment.names import LEADER_EPOCH_CHECKPOINT, LOG_SUFFIX, is_valid_topic_name, parse_segment_file
 from odradek.storage.types import TopicPartition
 
 T = TypeVar("T")
@@ -33,7 +34,12 @@ _MAX_TIME_MS = 1 << 47
 
 
 class Manifest(NamedTuple):
-    """The broker at the cut. `object_store_url` is empty unless tiered storage is enabled."""
+    """The broker at the cut.
+
+    Attributes:
+        object_store_url: Is empty unless tiered storage is enabled.
+        history, restored_ms: See `BackupState`. The backups of version 0.4.0 lack them.
+    """
 
     format_version: int
     odradek_version: str
@@ -43,6 +49,8 @@ class Manifest(NamedTuple):
     log_dirs: list[str]
     object_store_url: str
     groups: list[str]
+    history: dict[str, int]
+    restored_ms: int
 
 
 class PartitionEntry(NamedTuple):
@@ -70,6 +78,13 @@ class PartitionEntry(NamedTuple):
     def tp(self) -> TopicPartition:
         """The topic and partition."""
         return TopicPartition(self.topic, self.partition)
+
+
+class Damage(NamedTuple):
+    """Unreadable records. `offsets` is empty if only the broker knows of them, as for a segment that is too short."""
+
+    tp: TopicPartition
+    offsets: range
 
 
 class Member(NamedTuple):
@@ -165,6 +180,7 @@ class ArchiveReader:
     Attributes:
         metadata: The encoded snapshot.
         log_bytes: The total size of the batches, according to the manifest.
+        damage: The batches that were already damaged in the broker's logs. The rest of the backup is usable.
 
     Raises:
         BackupError: The archive is not a backup, or is damaged or incomplete. The methods raise it too.
@@ -177,16 +193,26 @@ class ArchiveReader:
         self.manifest, self.partitions = _decode_manifest(self._read_expected(MANIFEST))
         self.metadata = self._read_expected(METADATA)
         self.log_bytes = sum(entry.size_bytes for entry in self.partitions)
+        self.damage: list[Damage] = []
 
     def read_logs(self) -> Iterator[tuple[PartitionEntry, Member]]:
-        """Yield the files of the logs, whose names are safe as relative paths, and then compare the checksums."""
+        """Yield the files of the logs, whose names are safe as relative paths. Check their batches and checksums."""
         partitions = {str(entry.tp): entry for entry in self.partitions}
+        checkers = {name: StreamChecker(entry.end_offset) for name, entry in partitions.items()}
         while (member := self._read_member()).name != CHECKSUMS:
             directory, _, name = member.name.partition("/")
-            is_log_file = name == LEADER_EPOCH_CHECKPOINT or ((file := parse_segment_file(name)) and not file.suffix)
-            if directory not in partitions or not is_log_file:
+            file = parse_segment_file(name)
+            if directory not in partitions or not (name == LEADER_EPOCH_CHECKPOINT or (file and not file.suffix)):
                 raise BackupError(f"the backup contains the unexpected file {member.name[:300]!r}")
+            if file and file.extension == LOG_SUFFIX:
+                checkers[directory].begin_segment(file.base_offset, member.size_bytes)
+                member = member._replace(content=_check_batches(member.content, checkers[directory]))
             yield partitions[directory], member
+        for name, entry in partitions.items():
+            ranges = checkers[name].finish()
+            self.damage += (Damage(entry.tp, offsets) for offsets in ranges if offsets.stop > entry.start_offset)
+            if entry.is_damaged and not ranges:
+                self.damage.append(Damage(entry.tp, range(0)))
         computed = self._input.checksums.encode().splitlines(keepends=True)
         for expected, stored in zip_longest(computed, b"".join(member.content).splitlines(keepends=True)):
             if expected != stored:
@@ -225,18 +251,26 @@ class ArchiveReader:
         self._input.checksums.end_member(name)
 
 
+def _check_batches(content: Iterable[bytes], checker: StreamChecker) -> Iterator[bytes]:
+    for chunk in content:
+        checker.update(chunk)
+        yield chunk
+
+
 def _decode_manifest(data: bytes) -> tuple[Manifest, list[PartitionEntry]]:
     try:
         first, *others = map(json.loads, data.splitlines())
         if (version := first["format_version"]) != FORMAT_VERSION:
             raise BackupError(f"the backup has format version {int(version)}; use the Odradek version that created it")
-        [manifest], partitions = _decode_rows(Manifest, [first]), _decode_rows(PartitionEntry, others)
+        [manifest] = _decode_rows(Manifest, [{"history": {}, "restored_ms": 0} | first])
+        partitions = _decode_rows(PartitionEntry, others)
         is_valid = all(isinstance(text, str) for text in manifest.log_dirs + manifest.groups) and all(
             is_valid_topic_name(each.topic)
             and min(each.partition, each.log_dir) >= 0
             and 0 <= each.start_offset <= each.local_start_offset <= each.end_offset < 1 << 63
             for each in partitions
         )
+        is_valid = is_valid and all(isinstance(count, int) for count in manifest.history.values())
         if is_valid and 0 <= manifest.time_ms < _MAX_TIME_MS and manifest.cluster_id.isprintable():
             return manifest, partitions
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -12,12 +12,17 @@ from typing import TYPE_CHECKING
 from odradek.broker.background.backup.errors import BackupError
 from odradek.broker.background.backup.source import BackupSource
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
+from odradek.broker.metadata.backup_state import count_backup, set_backup_state
 from odradek.broker.metadata.controller.result import ControllerResult
-from odradek.broker.metadata.last_backup import get_last_backup_ms, set_last_backup_ms
+from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.runtime.executors import Pool
+from odradek.broker.runtime.timeouts import timeout
 
 if TYPE_CHECKING:
     from odradek.broker.background.backup.stream import BackupStream
+
+HISTORY_TIMEOUT_S = 5.0
+MAX_FAILURE_CHARACTERS = 2000
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +38,7 @@ class BackupManager:
         self._source = source
         self._running: BackupStream | None = None
         self._is_closed = False
+        self._process_id = ""
         self._sent_ms = 0  # the time of the latest backup that was sent completely
         self.failure = ""
 
@@ -52,6 +58,7 @@ class BackupManager:
         self.failure, is_sent, size_bytes = "", False, 0
         logger.info("backup started principal=%r host=%s", principal, host)
         try:
+            await self._extend_history()
             async with aclosing(stream.read()) as chunks:
                 async for chunk in chunks:
                     yield chunk
@@ -64,7 +71,16 @@ class BackupManager:
                 self.failure = stream.failure or "the client has disconnected or stopped reading"
                 logger.warning("backup failed reason=%s", self.failure)
 
-    async def confirm(self, time_ms: int) -> None:
+    async def _extend_history(self) -> None:
+        """Leave a trace of the backup in the log directories. A disk that cannot be written must not prevent it."""
+        self._process_id = self._process_id or self._source.rng.random_bytes(8).hex()
+        with suppress(TimeoutError, MetadataError):
+            async with timeout(HISTORY_TIMEOUT_S):
+                await self._source.controller.execute(
+                    lambda image: ControllerResult(count_backup(image, self._process_id), None)
+                )
+
+    async def record_success(self, time_ms: int, max_log_bytes: int) -> None:
         """Record that the client has stored the backup with this time. Only then does that backup count as complete.
 
         Raises:
@@ -73,9 +89,16 @@ class BackupManager:
         """
         if not 0 < time_ms <= self._sent_ms:
             raise BackupError("the broker has not sent this backup since it started")
-        if time_ms != get_last_backup_ms(self._source.controller.image):
-            await self._source.controller.execute(lambda _: ControllerResult(set_last_backup_ms(time_ms), None))
-            logger.info("backup complete")
+        await self._store(last_backup_ms=time_ms, max_log_bytes=max_log_bytes, failure="")
+        logger.info("backup complete")
+
+    async def record_failure(self, reason: str) -> None:
+        """Record the client's error for `odradek status`, or raise MetadataError."""
+        logger.warning("backup failed at the client reason=%r", reason[:MAX_FAILURE_CHARACTERS])
+        await self._store(failure=reason[:MAX_FAILURE_CHARACTERS])
+
+    async def _store(self, **fields: object) -> None:
+        await self._source.controller.execute(lambda _: ControllerResult(set_backup_state(**fields), None))
 
     async def close(self) -> None:
         """End the running backup, and release its files."""

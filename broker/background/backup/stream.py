@@ -7,6 +7,7 @@ append that depends on another one, such as an offset commit or a transaction ma
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import os.path
 from collections.abc import AsyncGenerator, Callable, Iterator
@@ -21,6 +22,7 @@ from odradek.broker.background.backup.archive import CHUNK_BYTES, Manifest, Memb
 from odradek.broker.background.backup.errors import BackupError
 from odradek.broker.background.backup.source import BackupSource
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
+from odradek.broker.metadata.backup_state import get_backup_state
 from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.snapshot import encode_snapshot, image_records
@@ -44,6 +46,7 @@ T = TypeVar("T")
 
 CUT_TIMEOUT_S = 30.0
 CHECK_INTERVAL_S = 0.1
+BLOCK_BYTES = 4096
 RETAINED_FILES_LOG = TopicPartition("__backup", 0)
 """The retained files are in a directory that is named like this deleted log, so that any startup removes them."""
 
@@ -197,9 +200,8 @@ class BackupStream:
 
         run = partial(self._source.executors.run, Pool.BACKGROUND, read, disk=disk)
         chunk = await (run() if disk is None else unless_stalled(run, disk))
-        if (
-            self._update_failure()
-        ):  # after the read, which may have found another file under a name that is no longer held
+        # Check after the read, which may have found another file under a name that is no longer held.
+        if self._update_failure():
             raise BackupError(self.failure)
         return chunk
 
@@ -207,6 +209,7 @@ class BackupStream:
         """Yield the members that precede the logs. Runs in an executor."""
         source, image = self._source, cut.image
         paths = [log_dir.disk.path for log_dir in source.logs.dirs]
+        state = get_backup_state(image)
         manifest = Manifest(
             format_version=archive.FORMAT_VERSION,
             odradek_version=VERSION,
@@ -216,6 +219,8 @@ class BackupStream:
             log_dirs=paths,
             object_store_url=source.object_store_url,
             groups=sorted(cut.groups),
+            history=state.history,
+            restored_ms=state.restored_ms,
         )
         entries = []
         for log, cleaner_offset in zip(cut.logs, cut.cleaner_offsets, strict=True):
@@ -257,15 +262,26 @@ class BackupStream:
         def access(name: str, call: Callable[[str], T]) -> T:
             return run(partial(files.access, cut.directory, name, call))
 
+        def read_range(name: str, position: int, size_bytes: int) -> bytes:
+            """Replace the unreadable or missing blocks of a segment with zeros, which the client reports as damage."""
+            # The file is not kept open, or a stalled client would prevent a full disk from freeing its space.
+            with closing(access(name, partial(posix.open, writable=False))) as file:
+                try:
+                    data = run(partial(file.read_at, size_bytes, position))
+                except OSError as error:
+                    if error.errno != errno.EIO or not name.endswith(LOG_SUFFIX):
+                        raise BackupError(f"cannot read {name} of {tp}: {error.strerror}") from None
+                    end, data = position + size_bytes, b""
+                    if size_bytes > BLOCK_BYTES:
+                        starts = range(position, end, BLOCK_BYTES)
+                        data = b"".join(read_range(name, start, min(BLOCK_BYTES, end - start)) for start in starts)
+            if len(data) < size_bytes and not name.endswith(LOG_SUFFIX):
+                raise BackupError(f"{name} of {tp} is shorter than expected; try again")
+            return data.ljust(size_bytes, b"\0")
+
         def read(name: str, size_bytes: int) -> Iterator[bytes]:
             for position in range(0, size_bytes, CHUNK_BYTES):
-                # The file is not kept open, or a stalled client would prevent a full disk from freeing its space.
-                with closing(access(name, partial(posix.open, writable=False))) as file:
-                    wanted_bytes = min(CHUNK_BYTES, size_bytes - position)
-                    data = run(partial(file.read_at, wanted_bytes, position))
-                if len(data) < wanted_bytes:
-                    raise BackupError(f"{name} of {tp} is shorter than expected; try again")
-                yield data
+                yield read_range(name, position, min(CHUNK_BYTES, size_bytes - position))
 
         # An epoch without records is omitted, so that a restart does not change the bytes of an idle log.
         if epochs := [(epoch, offset) for epoch, offset in cut.epochs if offset < cut.end_offset]:

@@ -45,7 +45,7 @@ controller.gauge(
 controller.gauge(
     "odradek_last_backup_timestamp_seconds",
     "Time of the last complete `odradek backup create`, or 0 if there has been none; absent in a cluster",
-    lambda broker: None if (time_ms := broker.last_backup_ms) is None else time_ms / 1000,
+    lambda broker: None if (state := broker.backup_state) is None else state.last_backup_ms / 1000,
 )
 
 totals = METRICS.scalars(_get_controller_image)

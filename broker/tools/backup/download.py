@@ -1,16 +1,11 @@
-"""Downloads a backup from a broker's HTTP server, and stores it only if it is complete."""
+"""Downloads a backup from a broker's HTTP server, and verifies it on the way."""
 
 from __future__ import annotations
 
-import glob
 import io
-import os
-import stat
-import sys
-import tempfile
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+import json
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, BinaryIO, cast
 
 from odradek import _platform
@@ -18,14 +13,12 @@ from odradek.broker.background.backup.archive import CHUNK_BYTES, ArchiveReader
 from odradek.broker.background.backup.errors import BackupError
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.security.http_client import HttpClient, HttpClientError
+from odradek.broker.tools.backup.destination import check_free_space, is_regular_file
 from odradek.broker.tools.inventory import Progress
-from odradek.storage.env.posix import PosixFileSystem
 
 TIMEOUT_S = 120.0
-ABANDONED_AFTER_S = 5 * TIMEOUT_S
 MAX_ERROR_BYTES = 4096
 MAX_UNSYNCED_BYTES = 8 * 1024 * 1024
-OVERHEAD_BYTES_PER_PARTITION = 4096
 CLIENT_FILE_HINT = "pass the client properties of a super user with --command-config"
 
 
@@ -54,7 +47,7 @@ class BackupClient:
                     raise BackupError(f"{self._url}: {_describe_error(response.status, response.read_into)}")
                 has_begun = True
                 reader = ArchiveReader(cast(BinaryIO, source))
-                _check_free_space(output, reader)
+                check_free_space(output, reader)
                 verify_archive(reader, progress, "backing up")
                 return reader
         except HttpClientError as error:
@@ -65,10 +58,10 @@ class BackupClient:
                 hint = CLIENT_FILE_HINT
             raise BackupError(f"cannot connect to {self._url}: {error}; {hint}") from None
 
-    def confirm(self, time_ms: int) -> bool:
-        """Report to the broker that a backup is stored, and return whether it has recorded that."""
+    def report(self, result: Mapping[str, object]) -> bool:
+        """Report how a backup has ended, and return whether the broker has recorded that."""
         try:
-            url, body = f"{self._url}/backup/result", str(time_ms).encode()
+            url, body = f"{self._url}/backup/result", json.dumps(result).encode()
             return self._client.send("POST", url, headers=self._get_headers(), body=body).status == 200
         except HttpClientError:
             return False
@@ -100,7 +93,7 @@ class _Tee(io.RawIOBase):
     def __init__(self, read_into: Callable[[Any], int], output: BinaryIO) -> None:
         self._read_into = read_into
         self._output = output
-        self._is_file = stat.S_ISREG(os.fstat(output.fileno()).st_mode)
+        self._is_file = is_regular_file(output)
         self._unsynced_bytes = 0
 
     def readable(self) -> bool:
@@ -120,53 +113,9 @@ class _Tee(io.RawIOBase):
         return count
 
 
-def _check_free_space(output: BinaryIO, reader: ArchiveReader) -> None:
-    """Raise BackupError if the archive would fill its volume, which the broker may use too."""
-    if stat.S_ISREG(os.fstat(output.fileno()).st_mode) and (space := os.fstatvfs(output.fileno())).f_blocks:
-        size_bytes = reader.log_bytes + OVERHEAD_BYTES_PER_PARTITION * len(reader.partitions)
-        needed_bytes, free_bytes = size_bytes + size_bytes // 10, space.f_bavail * space.f_frsize
-        if needed_bytes > free_bytes:
-            raise BackupError(f"the backup needs {needed_bytes:,} bytes, and its destination has {free_bytes:,} free")
-
-
 def verify_archive(reader: ArchiveReader, progress: Progress, label: str) -> None:
     """Read the rest of an archive, or raise BackupError."""
     with progress(label, reader.log_bytes) as counter:
         for _, member in reader.read_logs():
             for piece in member.content:
                 counter.advance(len(piece) if member.name.endswith(".log") else 0)
-
-
-@contextmanager
-def open_output(path: str) -> Iterator[BinaryIO]:
-    """Yield a file that durably replaces `path` if the block succeeds. "-", a pipe or a device is written directly."""
-    if os.path.islink(path) and os.lstat(path).st_uid not in (0, os.geteuid()):
-        raise BackupError(f"{path} is a symbolic link that another user has created")
-    if path == "-" or (os.path.exists(path) and not os.path.isfile(path)):
-        with open(sys.stdout.fileno() if path == "-" else path, "wb", closefd=path != "-") as file:
-            if file.isatty():
-                raise BackupError("a backup cannot be written to a terminal; with `docker exec`, omit -t")
-            if is_file := stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # the shell has created it
-                with suppress(PermissionError):
-                    os.fchmod(file.fileno(), 0o600)
-            yield file
-            file.flush()
-            if is_file:
-                _platform.fsync(file.fileno())
-        return
-    directory, name = os.path.split(os.path.realpath(path))
-    for partial in glob.glob(glob.escape(os.path.join(directory, name)) + ".????????.partial"):
-        with suppress(OSError):
-            if time.time() - os.stat(partial).st_mtime > ABANDONED_AFTER_S:  # its process was killed
-                os.unlink(partial)
-    descriptor, temporary_path = tempfile.mkstemp(prefix=f"{name}.", suffix=".partial", dir=directory)  # mode 0600
-    try:
-        with open(descriptor, "wb") as file:
-            yield file
-            file.flush()
-            _platform.fsync(descriptor)
-        os.replace(temporary_path, os.path.join(directory, name))
-    except BaseException:
-        os.unlink(temporary_path)
-        raise
-    PosixFileSystem().sync_dir(directory)

@@ -12,14 +12,15 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from itertools import takewhile
+from pathlib import Path
 
 from odradek.broker.background.backup.archive import ArchiveReader, PartitionEntry
 from odradek.broker.background.backup.errors import BackupError
 from odradek.broker.coordinator.transaction.records import parse_key, parse_value, transaction_record
 from odradek.broker.coordinator.transaction.state import TransactionState, prepare_fence_producer, retire_producer_ids
+from odradek.broker.metadata.backup_state import set_backup_state
 from odradek.broker.metadata.features import METADATA_VERSION, check_feature_levels, transaction_version
 from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataImage, PartitionImage
-from odradek.broker.metadata.last_backup import set_last_backup_ms
 from odradek.broker.metadata.snapshot import SnapshotId, decode_snapshot, image_records
 from odradek.broker.remote.fence import mark_as_restored
 from odradek.broker.tools.inventory import Progress
@@ -102,7 +103,7 @@ class BackupRestore:
                 for name in CHECKPOINT_FILES:
                     write_offsets(self._fs, os.path.join(log_dir.path, name), self._checkpoints[log_dir, name])
             records = [*image_records(image), *skip_used_ids(image, self._clock.now_ms())]
-            records += set_last_backup_ms(manifest.time_ms)
+            records += set_backup_state(last_backup_ms=manifest.time_ms)
             write_metadata_log(self._fs, self._dirs.metadata_dir, manifest.cluster_id, self._config, records)
             if manifest.object_store_url:
                 mark_as_restored(self._fs, self._dirs.metadata_dir.path)
@@ -123,6 +124,11 @@ class BackupRestore:
                         counter.advance(len(piece) if is_segment else 0)
                 if is_segment:  # retention uses this time
                     self._fs.set_mtime_ms(path, member.mtime_s * 1000)
+        damaged = {damage.tp for damage in self._reader.damage}
+        for entry in (each for each in self._reader.partitions if each.tp in damaged):
+            # Loading scans a segment without an offset index, and thereby finds its damage.
+            for index in Path(self._get_log_dir(entry).path, str(entry.tp)).glob(f"*{names.INDEX_SUFFIX}"):
+                index.unlink()
 
     def _convert_metadata(self, image: MetadataImage) -> MetadataImage:
         """Assign the partitions to their new directories, in a new leader epoch."""

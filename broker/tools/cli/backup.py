@@ -15,7 +15,9 @@ from typing import Any, BinaryIO
 
 from odradek.broker.background.backup.archive import ArchiveReader
 from odradek.broker.background.backup.errors import BackupError
-from odradek.broker.tools.backup.download import BackupClient, open_output, verify_archive
+from odradek.broker.tools.backup.comparison import describe_damage, find_objection
+from odradek.broker.tools.backup.destination import Destination, choose_destination
+from odradek.broker.tools.backup.download import BackupClient, verify_archive
 from odradek.broker.tools.cli.client_options import add_http_options, load_http_config
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
@@ -25,12 +27,15 @@ from odradek.broker.tools.cli.progress import ProgressBar, format_si
 DESCRIPTIONS = {
     "create": "Write a backup of a running single node: one instant of its records, transactions, groups, schemas, "
     "configs, users and ACLs, as a tar archive. A secured broker requires a super user. FILE gets mode 0600, and is "
-    "replaced only by a complete backup.",
-    "verify": "Check the checksums of a backup, and print its time, topics, offsets and groups. No broker is needed.",
+    "replaced only by a complete backup. The command fails if records are damaged. If the new backup has damage that "
+    "FILE lacks, is of another cluster, or is of an earlier state of the log directories, it is stored as FILE.new.",
+    "verify": "Check the checksums of a backup and of every batch in it, and print its time, topics, offsets and "
+    "groups. No broker is needed.",
     "restore": "Create log directories from a backup. Transactions that were open are aborted. If the command fails or "
     "is interrupted, no broker starts on the directories until you run it again.",
 }
 MAX_LISTED_NAMES = 10
+REPAIR_ADVICE = "See the guide “Recover from corruption”."
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -61,16 +66,30 @@ def _create(options: argparse.Namespace) -> None:
     with load_http_config(options) as (url, config):
         client = BackupClient(url, config)
         try:
-            with open_output(options.file) as output:
-                reader = client.download(output, ProgressBar)
-        except OSError as error:
-            if options.file == "-":
+            _back_up(client, choose_destination(options.file))
+        except (BackupError, OSError) as error:
+            reason = f"cannot write {options.file}: {error.strerror}" if isinstance(error, OSError) else str(error)
+            client.report({"failure": reason})
+            if isinstance(error, OSError) and options.file == "-":
                 raise
-            raise CommandError(f"cannot write {options.file}: {error.strerror}") from None
-        lines = [f"created a {_summarize(reader)}", *_list_caveats(reader)]
-        if not client.confirm(reader.manifest.time_ms):
-            lines.append("warning: the backup is complete, but the broker has not recorded its time")
-    print("\n".join(lines), file=sys.stderr if options.file in ("-", "/dev/stdout") else sys.stdout)
+            raise BackupError(reason) from None
+
+
+def _back_up(client: BackupClient, destination: Destination) -> None:
+    """Store a backup, and raise BackupError afterwards if it is damaged or has not replaced the previous one."""
+    with destination.open_output() as output:
+        reader = client.download(output, ProgressBar)
+        objection = find_objection(reader, destination, ProgressBar)
+        remark = destination.commit(replaces_previous=not objection)
+    messages = sys.stderr if destination.path in ("-", "/dev/stdout") else sys.stdout
+    print(f"created a {_summarize(reader)}", *_list_caveats(reader), sep="\n", file=messages, flush=True)
+    if (damage := describe_damage(reader)) or objection:
+        raise BackupError(" ".join(filter(None, (damage, objection, remark, damage and REPAIR_ADVICE))))
+    if remark:
+        print(remark, file=messages)
+    result = {"timeMs": reader.manifest.time_ms, "maxLogBytes": destination.estimate_max_log_bytes(reader)}
+    if not client.report(result):
+        print("warning: the backup is complete, but the broker has not recorded its time", file=messages)
 
 
 @contextmanager
@@ -83,7 +102,15 @@ def _verify(options: argparse.Namespace) -> None:
     with _open_input(options.file) as file:
         verify_archive(reader := ArchiveReader(file), ProgressBar, "verifying")
     if options.json:
-        return print_json(_to_json(reader.manifest) | {"partitions": list(map(_to_json, reader.partitions))})
+        damage = [_to_json(tp) | {"startOffset": each.start, "endOffset": each.stop} for tp, each in reader.damage]
+        print_json(_to_json(reader.manifest) | {"partitions": list(map(_to_json, reader.partitions)), "damage": damage})
+    else:
+        _print_contents(reader)
+    if reader.damage:
+        raise BackupError(f"{describe_damage(reader)} The other records can be restored.")
+
+
+def _print_contents(reader: ArchiveReader) -> None:
     rows = []
     topics = {topic: list(group) for topic, group in groupby(reader.partitions, attrgetter("topic"))}
     for topic, entries in sorted(topics.items(), key=lambda item: (item[0].startswith("_"), item[0])):
@@ -93,7 +120,7 @@ def _verify(options: argparse.Namespace) -> None:
     columns = [Column("TOPIC", 6), Column("PARTITIONS", 11), Column("SIZE", 8), Column("OFFSETS (START-END)")]
     print_lines(format_table(columns, rows))
     print_lines(["", f"groups: {to_printable(', '.join(reader.manifest.groups)) or 'none'}", *_list_caveats(reader)])
-    print_lines([f"verified a {_summarize(reader)}"])
+    print_lines([f"{'read' if reader.damage else 'verified'} a {_summarize(reader)}"])
 
 
 def _restore(options: argparse.Namespace) -> None:
@@ -120,6 +147,8 @@ def _restore(options: argparse.Namespace) -> None:
         except (BackupError, StorageError, MetadataError, KafkaError, ProtocolError, RecordsError) as error:
             raise BackupError(f"{error}; nothing was restored") from None
     lines = [f"restored a {_summarize(reader)}", *_list_caveats(reader)]
+    if reader.damage:
+        lines.append(f"warning: {describe_damage(reader)} Consumers skip them. {REPAIR_ADVICE}")
     if restore.aborted_ids:
         lines.append(f"aborted the open transactions of {format_names(restore.aborted_ids, MAX_LISTED_NAMES)}")
     if expiring := [f"{topic} ({count:,} offsets)" for topic, count in sorted(restore.expiring_offsets.items())]:
@@ -168,8 +197,6 @@ def _list_caveats(reader: ArchiveReader) -> Iterator[str]:
             f"the older records of {format_names(topics, MAX_LISTED_NAMES)} are" if topics else "no records were stored"
         )
         yield f"tiered data is referenced, not copied: {detail} only in {url}"
-    if damaged := [str(entry.tp) for entry in reader.partitions if entry.is_damaged]:
-        yield f"warning: the broker already had unreadable records in {format_names(damaged, MAX_LISTED_NAMES)}"
 
 
 def _to_json(row: Any) -> dict[str, Any]:

@@ -34,6 +34,7 @@ from odradek.protocol.errors import ErrorCode
 
 MIN_TIME_UNTIL_FULL_MS = 4 * 3_600_000
 MAX_BACKUP_AGE_S = 2 * 86_400
+MAX_BACKUP_SPACE_FRACTION = 0.8
 MAX_PROBLEMS = 5
 MAX_LISTED_NAMES = 3
 TOPICS_PER_REQUEST = 1000
@@ -283,9 +284,15 @@ class _Report:
         text = f"No {noun} has been taken."
         if age_s is not None:
             text = f"The last {noun} is {format_duration(max(age_s, 0))} old."
-        if (result := self._get("/backup/result")).status == 200 and result.body.strip():  # only for a super user
-            return Level.WARNING, f"{text} The latest attempt has failed."
-        return Level(age_s is None or age_s > MAX_BACKUP_AGE_S), text
+        if failure := info.get("backup_failure"):
+            return Level.WARNING, f"{text} The latest attempt has failed: {failure}"
+        is_overdue = age_s is None or age_s > MAX_BACKUP_AGE_S
+        if max_bytes := info.get("max_backup_log_bytes"):
+            log_bytes = sum(each["size_bytes"] or 0 for each in self._overview["inventory"]["log_dirs"])
+            text += f" Backups fit until the logs grow from {format_bytes(log_bytes)} to {format_bytes(max_bytes)}."
+            if log_bytes > MAX_BACKUP_SPACE_FRACTION * max_bytes:
+                return Level.WARNING, f"{text} Give them more space, or reduce retention."
+        return Level.WARNING if is_overdue else Level.OK, text
 
     def _check_disks(self) -> Result:
         rows = fetch_forecasts(self._client, [self._info["node_id"]])

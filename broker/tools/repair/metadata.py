@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 
 from odradek.broker.metadata.access import acl_record
+from odradek.broker.metadata.backup_state import mark_rollback
 from odradek.broker.metadata.controller.producer_ids import BLOCK_SIZE
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.features import METADATA_VERSION, bootstrap_records
@@ -160,10 +161,10 @@ def _reconstruct(
     # No record allocates more than one block.
     next_producer_id = max(image.next_producer_id, 0) + log.end_offset * BLOCK_SIZE
     additions.append(ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=next_producer_id))
-    image = salvage_metadata(image, additions)
+    now_ms = SystemClock().now_ms()
+    image = salvage_metadata(image, [*additions, *mark_rollback(now_ms)])
     voters = [record for record in records if isinstance(record, VotersRecord)]
     versions = [record.k_raft_version for record in records if isinstance(record, KRaftVersionRecord)]
-    now_ms = SystemClock().now_ms()
     return encode_snapshot(
         image_records(image),
         metadata_version=image.features[METADATA_VERSION],

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing
 from itertools import cycle
 
+from odradek.broker.metadata.backup_state import mark_rollback
 from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.metadata.controller.configs import topic_config_records
 from odradek.broker.metadata.controller.producer_ids import BLOCK_SIZE
@@ -242,7 +243,7 @@ def write_metadata_log(
         log.load()
         log.begin_epoch()
         log.append(log.bootstrap_batch() if bootstrap else records[:1])  # metadata.version decides later encodings
-        log.append_in_chunks(records if bootstrap else records[1:])
+        log.append_in_chunks([*(records if bootstrap else records[1:]), *mark_rollback(SystemClock().now_ms())])
 
 
 def write_catalog(

@@ -92,6 +92,9 @@ class BrokerInfo(NamedTuple):
     is_clustered: bool = False
     last_backup_ms: int | None = None
     """0 if there has been no backup. None in a cluster, and for a user who may not describe the cluster."""
+    backup_failure: str = ""
+    max_backup_log_bytes: int = 0
+    """The total size of the logs up to which backups fit, or 0 if it is unknown."""
 
 
 class BrokerHealth(NamedTuple):

@@ -186,26 +186,3 @@ def test_restored_copy_only_reads_the_object_store(broker_factory: BrokerFactory
         eventually(lambda: tiered.remote_base_offsets(copy, "t") == [2, 3, 4, 4, 5, 6])  # three are the original's
     finally:
         copy.close()
-
-
-def test_damaged_log_is_backed_up_as_it_is(tmp_path: Path) -> None:
-    broker, copy, path = BrokerProcess(tmp_path / "a"), BrokerProcess(tmp_path / "b"), tmp_path / "backup.tar"
-    try:
-        broker.start()
-        with broker.connect() as client:
-            client.create_topic("t")
-            tiered.append_numbered(client, "t", 5)
-        [segment] = broker.data_directory.glob("t-0/*.log")
-        with segment.open("r+b") as file:  # the last batch, which recovery must not mistake for a torn write
-            file.seek(-3, 2)
-            file.write(b"bad")
-        back_up(broker, path)
-        restore(path, copy)
-        copy.start()
-        with copy.connect() as client:
-            assert tiered.append_numbered(client, "t", 1) == 5
-            assert tiered.read_numbered(client, "t", lost=[4]) == range(6)
-        assert "unreadable records in t-0" in back_up(copy, path)
-    finally:
-        broker.close()
-        copy.close()

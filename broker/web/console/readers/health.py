@@ -60,11 +60,15 @@ def read_broker_summary(components: MonitoredComponents, user: HttpUser) -> Brok
         uptime_seconds=components.uptime_seconds,
         now_ms=components.clock.now_ms(),
         is_clustered=components.is_clustered,
-        last_backup_ms=components.last_backup_ms,
     )
     visibility = get_visibility(user)
     if visibility is Visibility.RESOURCES:
-        info = info._replace(version="", form="", listeners=(), uptime_seconds=None, last_backup_ms=None)
+        info = info._replace(version="", form="", listeners=(), uptime_seconds=None)
+    elif (backups := components.backup_state) is not None:
+        failure = backups.failure if visibility is Visibility.EVERYTHING else ""  # it can name any topic
+        info = info._replace(
+            last_backup_ms=backups.last_backup_ms, backup_failure=failure, max_backup_log_bytes=backups.max_log_bytes
+        )
     issues = [issue for finding in check_broker(components) if (issue := finding.to_issue(user, visibility))]
     diagnosed_user, diagnosed = DIAGNOSED_ISSUES.get((user, ()))
     if diagnosed_user is user:
