@@ -24,6 +24,9 @@ from odradek.config.sources import ConfigLayer, SourcedValue, parse_environment,
 from odradek.config.validation import check_consistency, check_cordoned_log_dirs
 from odradek.config.views import NetworkConfig
 
+INIT_HEADER = "# Created by: odradek init "
+"""The beginning of an installation's config file. Unlike a key, version 0.4.0 both writes and accepts it."""
+
 _BUILT_IN_ORIGIN = "built-in default"
 BUILT_IN_DEFAULTS: ConfigLayer = {
     "listeners": SourcedValue("PLAINTEXT://127.0.0.1:9092", _BUILT_IN_ORIGIN),
@@ -81,11 +84,20 @@ def load_config(
     """
     file_values = {} if properties_path is None else _read_config_file(properties_path)
     defaults = {} if defaults_path is None else read_properties(defaults_path)
+    if properties_path is not None and _is_installation(properties_path):
+        defaults = {**defaults, "odradek.log.dir.auto.format": SourcedValue("false", "default of an installation")}
     return validate_static_config(
         {**file_values, **parse_environment(environ), **parse_overrides(overrides)},
         {**BUILT_IN_DEFAULTS, **defaults},
         environ,
     )
+
+
+def _is_installation(path: str) -> bool:
+    if not os.path.isfile(path):  # noqa: TID251 - process set-up; a pipe cannot be read twice
+        return False
+    with open(path, encoding="latin-1") as file:  # noqa: PTH123 - process set-up
+        return file.readline().startswith(INIT_HEADER)
 
 
 def _read_config_file(path: str) -> ConfigLayer:

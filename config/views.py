@@ -473,6 +473,7 @@ class BrokerConfig(NamedTuple):
     """Cluster ID to use when no log directory is formatted yet; None generates a random ID."""
     log_dirs: tuple[str, ...] = ()
     metadata_log_dir: str = ""
+    auto_format: bool = key("odradek.log.dir.auto.format")
     num_partitions: int = key("num.partitions")
     default_replication_factor: int = key("default.replication.factor")
     min_insync_replicas: int = key("min.insync.replicas")

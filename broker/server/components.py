@@ -72,6 +72,7 @@ from odradek.storage.checkpoints.metadata_files import read_meta_properties
 from odradek.storage.dirs.cluster_cache import CacheLogManager, skip_partition_syncs
 from odradek.storage.dirs.errors import NoUsableDir
 from odradek.storage.dirs.manager import LogManager, normalize_path
+from odradek.storage.dirs.reconciliation import ensure_formatted
 from odradek.storage.env.disk import Disk
 from odradek.storage.env.disk_fs import DiskFileSystem
 from odradek.storage.env.posix import RunSync
@@ -235,6 +236,8 @@ class StorageComponents:
 
         def open_dirs() -> str:
             self.stall_monitor.limit_waits()
+            if not (config.auto_format or self.is_cache):
+                ensure_formatted(self.fs, [*config.log_dirs, config.metadata_log_dir])
             new_id = stored.cluster_id if stored else configured_id
             return self.logs.open_dirs(config.node_id, new_id, is_cache=self.is_cache)
 

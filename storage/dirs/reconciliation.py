@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from odradek.protocol.uuids import format_uuid, random_uuid
 from odradek.storage.checkpoints.first_flushes import was_never_written
-from odradek.storage.checkpoints.metadata_files import is_same_topic_id, read_partition_metadata
+from odradek.storage.checkpoints.metadata_files import is_same_topic_id, read_meta_properties, read_partition_metadata
 from odradek.storage.dirs.errors import DuplicateLog, InconsistentDirs
 from odradek.storage.dirs.future_logs import FutureLogManager
 from odradek.storage.dirs.loader import LogDirLoader, LogToLoad, to_storage_failure
@@ -55,6 +55,22 @@ def ensure_distinct_dirs(fs: FileSystem, dirs: Sequence[LogDir]) -> None:
         if canonical in seen:
             raise InconsistentDirs(f"log directory {log_dir.path} is listed twice in log.dirs")
         seen[canonical] = log_dir.path
+
+
+def ensure_formatted(fs: FileSystem, paths: Iterable[str]) -> None:
+    """Raise InconsistentDirs if a directory is missing or unformatted. Creates no files. Blocks on disk I/O."""
+    unformatted = []
+    for path in dict.fromkeys(paths):
+        with suppress(OSError, CorruptCheckpoint):  # opening the directory reports it
+            if read_meta_properties(fs, path) is None:
+                unformatted.append(path)
+    if unformatted:
+        raise InconsistentDirs(
+            f"no {META_PROPERTIES} in {', '.join(unformatted)}, and odradek.log.dir.auto.format is false; nothing was "
+            "changed. Check that all volumes are mounted. If the data is lost, restore a backup. Only a directory that "
+            "is meant to start empty needs `odradek storage format --config FILE --ignore-formatted`, as the broker's "
+            "user"
+        )
 
 
 def resolve_meta_properties(

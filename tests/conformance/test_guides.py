@@ -33,7 +33,7 @@ def terminal(tmp_path: Path) -> Terminal:
 
 
 def test_secure_a_broker_that_has_data_and_regain_access(terminal: Terminal, tmp_path: Path):
-    move_data, create_users, start_open, set_password = code_blocks("how-to/secure")
+    move_data, create_users, _, start_open, set_password = code_blocks("how-to/secure")
     with terminal.serving("odradek serve --override log.dirs=/var/lib/old-logs"):
         terminal.run(PRODUCE_ORDERS)
     terminal.install()

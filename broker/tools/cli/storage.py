@@ -1,7 +1,7 @@
 """`odradek storage`: the `random-uuid`, `format` and `info` subcommands of kafka-storage.sh.
 
-The broker formats new log directories at startup, so `format` is only needed to set the cluster id, the release
-version or the first SCRAM users in advance. Options for single features and voters are ignored with a warning.
+Unless `odradek.log.dir.auto.format` is false, `format` is only needed to set the cluster id, the release version or the
+first SCRAM users in advance. Options for single features and voters are ignored with a warning.
 """
 
 from __future__ import annotations
@@ -42,8 +42,6 @@ def run(arguments: Sequence[str]) -> int:
         return 0
     if options.config is None:
         raise CommandError(f"{options.action} requires --config")
-    if options.action == "format" and options.cluster_id is None:
-        raise CommandError("format requires --cluster-id")
     resolver = resolve_broker_config(
         Namespace(properties=options.config, override=[], defaults=None), print_warnings=False
     )
@@ -62,7 +60,7 @@ def _build_parser() -> CommandParser:
         help="print a random UUID, format the log directories, or show their cluster and node IDs",
     )
     parser.add_argument("--config", "-c", metavar="FILE", help="broker properties file (required for format and info)")
-    parser.add_argument("--cluster-id", "-t", metavar="ID", help="cluster ID to use (required for format)")
+    parser.add_argument("--cluster-id", "-t", metavar="ID", help="ID of a new cluster (default: a random one)")
     parser.add_argument(
         "--ignore-formatted", "-g", action="store_true", help="skip directories that are already formatted"
     )
@@ -108,15 +106,18 @@ def _format_log_dirs(resolver: ConfigResolver, config: BrokerConfig, options: Na
         for name in bootstrap_options:
             print_warning(f"--{name} is ignored: the metadata directory is already formatted")
         bootstrap_options = []
-    meta_properties_by_dir = {path: read_meta_properties(fs, path) for path in config.log_dirs if fs.exists(path)}
+    paths = dict.fromkeys([*config.log_dirs, config.metadata_log_dir])
+    meta_properties_by_dir = {path: read_meta_properties(fs, path) for path in paths if fs.exists(path)}
     for path, meta_properties in meta_properties_by_dir.items():
         if meta_properties is not None and not options.ignore_formatted:
             raise CommandError(
                 f"Log directory {path} is already formatted. "
                 "Use --ignore-formatted to ignore this directory and format the others."
             )
-    cluster_id = _format(fs, config, options.cluster_id, records if bootstrap_options else ())
-    newly_formatted = [path for path in config.log_dirs if meta_properties_by_dir.get(path) is None]
+    stored = meta_properties_by_dir.get(config.metadata_log_dir)
+    new_cluster_id = stored.cluster_id if stored else options.cluster_id or _random_cluster_id()
+    cluster_id = _format(fs, config, new_cluster_id, records if bootstrap_options else ())
+    newly_formatted = [path for path in paths if meta_properties_by_dir.get(path) is None]
     print_lines(f"Formatting log directory {path} with cluster.id {cluster_id}." for path in newly_formatted)
     if not newly_formatted:
         print_lines(["All of the log directories are already formatted."])
@@ -145,9 +146,11 @@ def _format(fs: PosixFileSystem, config: BrokerConfig, new_cluster_id: str, reco
     """Return the cluster id. Without `records`, the first startup creates the metadata log."""
     manager = LogManager(fs, SystemClock(), SystemRng(), config.log_dirs)
     cluster_id = manager.open_dirs(config.node_id, new_cluster_id)
-    if records:
-        _format_metadata_dir(fs, manager, config, cluster_id, records)
-    for log_dir in manager.online_dirs():
+    if failures := [log_dir.failure for log_dir in manager.dirs if log_dir.failure is not None]:
+        manager.release_locks()
+        raise failures[0]
+    _format_metadata_dir(fs, manager, config, cluster_id, records)
+    for log_dir in manager.dirs:
         log_dir.persist_meta_properties()
     manager.close(clean=False)  # no logs were loaded, so there is nothing to mark as clean
     return cluster_id
@@ -161,8 +164,9 @@ def _format_metadata_dir(
         open_dedicated_dir(fs, SystemRng(), directory, config.node_id, cluster_id)
     try:
         directory.persist_meta_properties()
-        voter = Voter(config.node_id, directory.directory_id)
-        format_metadata_dir(fs, SystemClock(), directory.path, metadata_log_path(directory), voter, records)
+        if records:
+            voter = Voter(config.node_id, directory.directory_id)
+            format_metadata_dir(fs, SystemClock(), directory.path, metadata_log_path(directory), voter, records)
     finally:
         if directory not in manager.dirs:
             directory.release()

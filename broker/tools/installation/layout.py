@@ -22,11 +22,11 @@ from odradek.broker.tools.installation import templates
 from odradek.broker.tools.installation.certificates import AUTHORITY_FILE, KEYSTORE_FILE, BrokerCertificate
 from odradek.broker.tools.installation.client_files import DEFAULT_MECHANISM, ClientFiles, generate_password
 from odradek.config.listeners import format_local_address
+from odradek.config.loader import INIT_HEADER
 
 ADMIN, METRICS_USER = "admin", "prometheus"
 CONFIG_FILE, ADMIN_FILE, CA_FILE = "server.properties", "admin.properties", "ca.pem"
 STAGING_DIR = ".init"
-HEADER_PREFIX = "# Created by: odradek init "
 SERVICE_ENTRIES = (CONFIG_FILE, ADMIN_FILE, "backups", "data", "tls")
 """The entries that belong to the service's user. That user cannot change the others, such as the unit files."""
 PROGRAM = (sys.executable, "-P", "-m", "odradek")
@@ -103,7 +103,7 @@ class Installation:
                 self._move_into_place(staging)
         with (directory / CONFIG_FILE).open(errors="replace") as file:
             if (header := file.readline().rstrip()) != self._header:
-                options = f" ({header.removeprefix(HEADER_PREFIX)})" if header.startswith(HEADER_PREFIX) else ""
+                options = f" ({header.removeprefix(INIT_HEADER)})" if header.startswith(INIT_HEADER) else ""
                 raise InstallationError(
                     f"{directory} already has an installation with other options{options}; nothing was changed. Edit "
                     "its server.properties, or delete the directory if you have not used it yet"
@@ -112,7 +112,7 @@ class Installation:
 
     @property
     def _header(self) -> str:
-        return HEADER_PREFIX + self.options
+        return INIT_HEADER + self.options
 
     def _stage(self, staging: Path, format_storage: FormatStorage) -> None:
         for name in ("", "tls", "prometheus", "systemd"):

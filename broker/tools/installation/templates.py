@@ -2,9 +2,10 @@
 
 SERVER_PROPERTIES = """\
 {header}
+# Keep the line above first. It prevents the broker from formatting a log directory whose volume is not mounted.
 # Restart the broker after a change. ${{config.dir}} is the directory of this file.
 
-# Under systemd, another log directory must also be added to ReadWritePaths in odradek.service.
+# Another log directory needs `odradek storage format`, and an entry in ReadWritePaths of odradek.service.
 log.dirs=${{config.dir}}/data
 
 # The broker listens on all interfaces. Clients must be able to reach the advertised address.
@@ -108,7 +109,7 @@ TimeoutStopSec=30
 KillMode=mixed
 LimitNOFILE=100000
 
-ReadWritePaths={directory}/data
+ReadWritePaths=-{directory}/data
 InaccessiblePaths=-{directory}/tls/ca.key -{directory}/admin.properties -{backup_dir}
 # This keeps the broker from reaching those files through the processes of the backup service.
 PrivateUsers=yes

@@ -134,7 +134,7 @@ class CatalogRebuild:
             if not self._fs.exists(os.path.join(path, names.META_PROPERTIES)):
                 raise RestoreError(
                     f"{path} has no {names.META_PROPERTIES}; mount its disk or, if that is lost for good, remove the "
-                    "directory from log.dirs, or start and stop the broker to format its replacement"
+                    "directory from log.dirs, or format its replacement with `odradek storage format`"
                 )
         return [read_log_dir(self._fs, path, FindingCollector()) for path in paths]
 

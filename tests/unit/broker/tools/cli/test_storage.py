@@ -132,3 +132,16 @@ def test_invalid_add_scram_formats_nothing(
     assert main(["storage", "format", "-t", CLUSTER_ID, "-c", config, "--add-scram", credential]) == 1
     assert "hunter2" not in capsys.readouterr().err
     assert not (tmp_path / "a").exists()
+
+
+def test_format_includes_a_dedicated_metadata_directory(config: str, tmp_path: Path) -> None:
+    Path(config).write_text(f"{Path(config).read_text()}metadata.log.dir={tmp_path}/metadata\n")
+    assert main(["storage", "format", "-c", config]) == 0
+    assert read_ids(tmp_path / "metadata") == read_ids(tmp_path / "a") is not None
+
+
+def test_format_fails_if_one_directory_is_unusable(config: str, tmp_path: Path) -> None:
+    (tmp_path / "b").mkdir()
+    (tmp_path / "b/.lock").mkdir()
+    assert main(["storage", "format", "-c", config]) == 1
+    assert read_ids(tmp_path / "a") is None

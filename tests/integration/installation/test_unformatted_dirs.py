@@ -1,0 +1,70 @@
+"""An installation never formats a log directory by itself (SAVE-03)."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.support.brokers.entry_point import SCRIPT
+from tests.support.checkers.guides import Terminal, code_blocks
+
+pytestmark = pytest.mark.single_node("starts its own brokers")
+
+SERVE = "odradek serve server.properties"
+TIMEOUT_S = 30
+
+
+@pytest.fixture
+def terminal(tmp_path: Path) -> Terminal:
+    terminal = Terminal(tmp_path)
+    terminal.install()
+    return terminal
+
+
+def expect_refusal(terminal: Terminal, path: Path, command: str = SERVE) -> None:
+    output = terminal.run(f"exec {command}", status=1, timeout_s=TIMEOUT_S)
+    assert f"no meta.properties in {path}," in output and "odradek storage format" in output
+
+
+def test_a_missing_or_empty_directory_stops_startup_and_stays_as_it_is(terminal: Terminal, tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    shutil.rmtree(data)
+    expect_refusal(terminal, data)
+    assert not data.exists()
+    data.mkdir()
+    (tmp_path / "entrypoint").symlink_to(SCRIPT)
+    expect_refusal(terminal, data, "sh entrypoint server.properties")  # as in the image
+    assert not os.listdir(data)
+
+    _, create_users, format_storage, start_open, _ = code_blocks("how-to/secure")
+    terminal.run(format_storage)
+    with terminal.serving(start_open):
+        terminal.run(create_users)
+    with terminal.serving(SERVE):
+        terminal.run("odradek topics list --command-config admin.properties")
+
+
+def test_the_config_key_overrides_the_default(terminal: Terminal, tmp_path: Path) -> None:
+    shutil.rmtree(data := tmp_path / "data")
+    expect_refusal(terminal, data, "odradek serve --override odradek.log.dir.auto.format=false")
+    with terminal.serving(f"{SERVE} --override odradek.log.dir.auto.format=true"):
+        assert (data / "meta.properties").exists()
+
+
+@pytest.mark.parametrize(
+    "settings", ["log.dirs=/srv/odradek/data,/disk2\n", "log.dirs=/disk2\nmetadata.log.dir=/srv/odradek/data\n"]
+)
+def test_another_directory_is_formatted_only_on_request(terminal: Terminal, tmp_path: Path, settings: str) -> None:
+    disk, config = tmp_path / "disk2", tmp_path / "server.properties"
+    terminal.save("added.properties", settings)
+    config.write_text(config.read_text() + (tmp_path / "added.properties").read_text())
+    disk.mkdir()
+    expect_refusal(terminal, disk)
+    assert not os.listdir(disk)
+    terminal.run(code_blocks("how-to/log-directories")[0])
+    with terminal.serving(SERVE):
+        terminal.run("odradek topics create orders --partitions 2 --command-config admin.properties")
+    assert list(disk.glob("orders-*"))
