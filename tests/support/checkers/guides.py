@@ -130,7 +130,10 @@ class Terminal:
     def _localize(self, text: str) -> str:
         clients = "|".join(name for name in CLIENT_COMMANDS if name not in ("cluster", "schemas", "users"))
         for pattern, replacement in (
-            (r"/(?:etc/odradek|srv/odradek|run/secrets|tmp|var/lib)(?=[/:\s])|(?=/disk\d)", str(self.directory)),
+            (
+                r"/(?:etc/odradek|srv/odradek|run/secrets|tmp|var/tmp|var/lib)(?=[/:\s])|(?=/disk\d)",
+                str(self.directory),
+            ),
             (r"(?<=install -d -m 700) -o odradek", ""),
             (r"sudo chown [^&\n]*", "true "),
             (r"sudo (?:-u odradek )?", ""),
