@@ -65,11 +65,15 @@ def read_properties(path: str, *, trim: bool = True) -> ConfigLayer:
         Values by key, with file:line origins.
 
     Raises:
-        InvalidConfig: The file cannot be read or contains a malformed escape.
+        InvalidConfig: The file cannot be read, is binary or contains a malformed escape.
     """
     try:
         with open(path, "rb") as file:  # noqa: PTH123 - process set-up
-            data = file.read()
+            if b"\0" in (data := file.read(4096)):  # checked first, because a backup may not fit in memory
+                raise InvalidConfig(
+                    f"{path} is a binary file, not a properties file; if it is a backup, use `odradek backup restore`"
+                )
+            data += file.read()
     except OSError as error:
         raise InvalidConfig(f"Cannot read the properties file {path}: {error.strerror}") from error
     try:
