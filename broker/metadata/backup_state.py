@@ -35,6 +35,12 @@ def get_backup_state(image: MetadataImage) -> BackupState:
     return BackupState(**{name: json.loads(stored[name]) for name in BackupState._fields if name in stored})
 
 
+def get_restored_ms(image: MetadataImage) -> int:
+    """Return `BackupState.restored_ms`, fast enough for every offset commit."""
+    stored = image.configs.get(_RESOURCE)
+    return int(stored.get("restored.ms", 0)) if stored else 0
+
+
 def set_backup_state(**fields: object) -> list[object]:
     """Return the metadata records that change some fields of `BackupState`."""
     return [*config_records(_RESOURCE, [(name.replace("_", "."), json.dumps(value)) for name, value in fields.items()])]

@@ -148,7 +148,7 @@ def build_routes(
         ConsumerGroupApi(groups, group_config, image),
         ShareGroupRoutes(groups, image),
         StreamsGroupRoutes(groups, group_config, controller),
-        GroupOffsetsApi(groups, image),
+        GroupOffsetsApi(groups, image, partitions),
         GroupAdminApi(groups),
         ApiVersionsApi(lambda: telemetry.select_advertised(routes), image, config.node_id),
     )

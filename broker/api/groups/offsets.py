@@ -5,6 +5,7 @@ OffsetCommit (key 8), versions 2 to 10:
 - v2 to v4 have a per-commit retention time. v6 adds leader epochs, v7 static members, v9 GROUP_ID_NOT_FOUND (previously
   ILLEGAL_GENERATION) and v10 topic ids.
 - Unknown partitions are rejected individually. The remaining offsets are stored together.
+- Unlike in Kafka, a commit beyond the log end fails with OFFSET_OUT_OF_RANGE after a backup has been restored (ADR 46).
 
 OffsetFetch (key 9), versions 1 to 10:
 
@@ -42,8 +43,11 @@ from odradek.broker.coordinator.group.commits import CommitRequest
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.offsets import NO_OFFSET, OffsetMetadataManager
 from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey
+from odradek.broker.metadata.backup_state import get_restored_ms
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext
+from odradek.broker.partition.errors import PartitionError
+from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.waiting import MaybeAwaitable, catch, resolve, then
@@ -113,9 +117,15 @@ def fetches_all_topics(request: OffsetFetchRequest) -> bool:
 class GroupOffsetsApi:
     """Handles OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete."""
 
-    def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
+    def __init__(
+        self,
+        coordinator: GroupCoordinator,
+        image: Callable[[], MetadataImage],
+        partitions: PartitionManager | None = None,
+    ) -> None:
         self._coordinator = coordinator
         self._image = image
+        self._partitions = partitions
 
     # -- commit -----------------------------------------------------------------------------------------------------
 
@@ -209,7 +219,18 @@ class GroupOffsetsApi:
             group_instance_id=request.group_instance_id,
             principal=context.principal,
         )
+        if get_restored_ms(image):
+            commit.is_beyond_log_end = any(self._is_beyond_log_end(key, each.offset) for key, each in offsets)
         return commit, rejections
+
+    def _is_beyond_log_end(self, key: OffsetKey, offset: int) -> bool:
+        if self._partitions is None:
+            return False
+        try:
+            log = self._partitions.get(key.topic, key.partition).log
+        except PartitionError:
+            return False
+        return offset > log.log_end_offset and not log.config.mirror_name  # a mirror may lag behind its source
 
     # -- fetch ------------------------------------------------------------------------------------------------------
 

@@ -17,6 +17,9 @@ class CommitRequest:
         offsets: The offsets of existing partitions. The shard sets their timestamps and then stores these objects.
         generation_id: The generation of a classic member, or the epoch of any other member.
         supports_member_epochs: False before OffsetCommit v9, which KIP-848 members must use.
+
+    Attributes:
+        is_beyond_log_end: Whether an offset exceeds its partition's log end. Only a restored broker checks this.
     """
 
     def __init__(
@@ -39,3 +42,4 @@ class CommitRequest:
         self.retention_time_ms = retention_time_ms
         self.supports_member_epochs = supports_member_epochs
         self.principal = principal
+        self.is_beyond_log_end = False

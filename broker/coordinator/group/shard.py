@@ -73,6 +73,7 @@ from odradek.broker.coordinator.runtime.interfaces import (
 )
 from odradek.broker.coordinator.runtime.internal_topics import VERSION_SIZE, java_string_length
 from odradek.broker.coordinator.runtime.timers import TimerQueue
+from odradek.broker.metadata.backup_state import get_restored_ms
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.state_budget import StateKind
 from odradek.config.constants import LONG_MAX
@@ -468,6 +469,8 @@ class GroupCoordinatorShard:
             group.validate_offset_commit(request, is_transactional)
         elif request.generation_id >= 0:
             raise GroupIdNotFound(request.group_id)
+        if request.is_beyond_log_end and self._is_recently_restored():
+            raise ApiError(ErrorCode.OFFSET_OUT_OF_RANGE, "the commit is for records that the backup did not contain")
         codes = self._check_limits(request, is_transactional)
 
         now_ms = self._now_ms()
@@ -483,6 +486,11 @@ class GroupCoordinatorShard:
             return bulk_result(codes, starmap(offset_record, accepted))
         records = [offset_record(key, committed) for key, committed in accepted]
         return CoordinatorResult(codes, records, timestamp_ms=now_ms, needs_sync=is_transactional)
+
+    def _is_recently_restored(self) -> bool:
+        """Return whether a backup was restored within `offsets.retention.minutes`. Old consumers may still return."""
+        restored_ms = get_restored_ms(self._image())
+        return restored_ms > 0 and self._now_ms() - restored_ms < self._config.offsets_retention_minutes * 60_000
 
     def _check_limits(self, request: CommitRequest, is_transactional: bool) -> list[ErrorCode]:
         """Return an error code per offset, and charge the state budget for the accepted ones."""
@@ -563,7 +571,9 @@ class GroupCoordinatorShard:
             yield tombstone
 
     def expire_offsets(self) -> CoordinatorResult[None]:
-        """Delete expired offsets, and empty groups that have no offsets left."""
+        """Delete expired offsets, and empty groups that have no offsets left. A restore restarts their retention."""
+        if self._is_recently_restored():
+            return CoordinatorResult(None)
         return bulk_result(None, self._expired_tombstones())
 
     def _expired_tombstones(self) -> Iterator[CoordinatorRecord]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from itertools import takewhile
@@ -16,6 +16,14 @@ from pathlib import Path
 
 from odradek.broker.background.backup.archive import ArchiveReader, PartitionEntry
 from odradek.broker.background.backup.errors import BackupError
+from odradek.broker.coordinator.group.records import (
+    GROUP_TYPE,
+    classic_group_record,
+    parse_group_key,
+    parse_group_value,
+    parse_type_or_version,
+)
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.transaction.records import parse_key, parse_value, transaction_record
 from odradek.broker.coordinator.transaction.state import TransactionState, prepare_fence_producer, retire_producer_ids
 from odradek.broker.metadata.backup_state import set_backup_state
@@ -25,13 +33,16 @@ from odradek.broker.metadata.snapshot import SnapshotId, decode_snapshot, image_
 from odradek.broker.remote.fence import mark_as_restored
 from odradek.broker.tools.inventory import Progress
 from odradek.broker.tools.restore.directories import TargetDirs
+from odradek.broker.tools.restore.plan import RestoreError
 from odradek.broker.tools.restore.restorer import skip_leader_epochs, skip_used_ids, write_metadata_log
 from odradek.config.builders import build_broker_config
 from odradek.config.constants import LONG_MAX
 from odradek.config.loader import load_config
 from odradek.config.views import LogConfig, build_log_config
+from odradek.protocol.records.batch import CONTROL_BIT
 from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES
 from odradek.protocol.records.key_value import build_key_value_batch
+from odradek.protocol.stored.group import GroupMetadataValue
 from odradek.storage.checkpoints.checkpoint_file import write_offsets
 from odradek.storage.dirs.loader import CHECKPOINT_FILES
 from odradek.storage.dirs.log_dir import LogDir
@@ -42,6 +53,11 @@ from odradek.storage.segment import names
 from odradek.storage.types import AppendOrigin, TopicPartition
 
 RETENTION_WARNING_MS = 3_600_000
+PARTITION_OVERHEAD_BYTES = 32 * 1024
+LOADING_BYTES = 20 * 1024 * 1024
+"""The two indexes of the open log have their maximum size, and not every file system has sparse files."""
+MEMBER_RECORD_TYPES = frozenset({5, 7, 8, 10, 13, 14, 19, 21, 22})
+"""The metadata, target assignment and current assignment of a member of a consumer, share or streams group."""
 
 
 class BackupRestore:
@@ -75,19 +91,16 @@ class BackupRestore:
         self.expiring_offsets = Counter[str]()
 
     def run(self) -> None:
-        """Restore the backup. After a failure, no broker starts on the directories, and another restore can use them.
+        """Restore the backup. After a failure, remove everything that was written.
 
         Raises:
             BackupError, MetadataError, KafkaError: The backup is damaged, or needs another version.
-            RestoreError: A directory is in use or not empty.
+            RestoreError: A directory is in use, not empty or too small.
             OSError, StorageError: A write failed.
         """
         manifest, partitions = self._reader.manifest, self._reader.partitions
-        self._dirs.check_empty()  # before `lock` creates a file
-        for log_dir in self._dirs.all:
-            os.makedirs(log_dir.path, mode=0o700, exist_ok=True)
-        with self._dirs.lock(create=True):
-            self._dirs.begin(manifest.cluster_id)
+        with self._dirs.write(manifest.cluster_id):
+            self._check_space()  # after the files of a killed restore have been removed
             self._extract()
             image = self._convert_metadata(
                 decode_snapshot(self._reader.metadata, SnapshotId(1, 0), manifest.cluster_id)[0]
@@ -111,6 +124,22 @@ class BackupRestore:
 
     def _get_log_dir(self, entry: PartitionEntry) -> LogDir:
         return self._dirs.log_dirs[entry.log_dir % len(self._dirs.log_dirs)]
+
+    def _check_space(self) -> None:
+        """Raise RestoreError if a file system is too small for all of its directories."""
+        sizes = Counter({self._dirs.metadata_dir: 2 * len(self._reader.metadata)})
+        for entry in self._reader.partitions:  # the indexes take up to 0.5% with the default interval
+            sizes[self._get_log_dir(entry)] += entry.size_bytes + entry.size_bytes // 100 + PARTITION_OVERHEAD_BYTES
+        needed_by_device = Counter[int | None]()
+        spaces = {log_dir: self._fs.space(log_dir.path) for log_dir in sizes}
+        for log_dir, space in spaces.items():
+            needed_by_device[space.device_id] += sizes[log_dir]
+        for log_dir, space in spaces.items():
+            if (needed := needed_by_device[space.device_id] + LOADING_BYTES) > space.usable_bytes:
+                raise RestoreError(
+                    f"the backup needs {needed / 1e6:,.0f} MB on the file system of {log_dir.path}, but only "
+                    f"{space.usable_bytes // 10**6:,} MB are free; nothing was restored"
+                )
 
     def _extract(self) -> None:
         with self._progress("extracting", self._reader.log_bytes) as counter:
@@ -185,7 +214,9 @@ class BackupRestore:
             if log.log_end_offset != entry.end_offset:
                 raise BackupError(f"{entry.tp} ends at offset {log.log_end_offset} instead of {entry.end_offset}")
             if entry.topic == names.TRANSACTION_STATE_TOPIC:
-                self._fence_producers(log, image)
+                self._append(log, image, self._fence_producers(log, image))
+            elif entry.topic == names.CONSUMER_OFFSETS_TOPIC:
+                self._append(log, image, self._remove_members(log))
             self._find_expiring(log, entry)
         offsets = dict.fromkeys((names.RECOVERY_POINT_CHECKPOINT, names.HIGH_WATERMARK_CHECKPOINT), log.log_end_offset)
         offsets |= {names.LOG_START_CHECKPOINT: entry.start_offset, names.CLEANER_CHECKPOINT: entry.cleaner_offset}
@@ -193,32 +224,45 @@ class BackupRestore:
             if offset >= 0:
                 self._checkpoints[log_dir, name][entry.tp] = offset
 
-    def _fence_producers(self, log: PartitionLog, image: MetadataImage) -> None:
-        """Retire all producer ids, and abort the open transactions. The coordinator writes their markers at startup.
+    def _append(self, log: PartitionLog, image: MetadataImage, records: Iterator[CoordinatorRecord]) -> None:
+        epoch = image.topics_by_name[log.tp.topic].partitions[log.tp.partition].leader_epoch
+        log.assign_epoch(epoch)
+        for record in records:
+            rows = [(record.key, record.value, b"")]
+            batch = build_key_value_batch(rows, timestamp=self._clock.now_ms(), leader_epoch=epoch)
+            log.append(batch, leader_epoch=epoch, origin=AppendOrigin.COORDINATOR)
+
+    def _remove_members(self, log: PartitionLog) -> Iterator[CoordinatorRecord]:
+        """Yield the records that empty all groups. Old members would commit lost positions, and delay new members."""
+        # Kafka requires the tombstones of a member in descending order of their types.
+        for key, value in sorted(_read_latest_values(log).items(), reverse=True):
+            if (record_type := parse_type_or_version(key)) in MEMBER_RECORD_TYPES:
+                yield CoordinatorRecord(key, None)
+            elif record_type == GROUP_TYPE and (group := parse_group_value(value)).members:
+                empty = GroupMetadataValue(
+                    protocol_type=group.protocol_type,
+                    generation=group.generation + 1,
+                    protocol=None,
+                    leader=None,
+                    current_state_timestamp=self._clock.now_ms(),
+                )
+                yield classic_group_record(parse_group_key(key), empty)
+
+    def _fence_producers(self, log: PartitionLog, image: MetadataImage) -> Iterator[CoordinatorRecord]:
+        """Yield the records that retire all producer ids and abort the open transactions. Startup writes the markers.
 
         The lost broker may have issued later epochs. A producer that has survived it must not be able to commit the
         rest of a transaction, or to share an epoch with its successor.
         """
-        values = {
-            record.key() or b"": record.value()
-            for segment in log.log_segments()
-            for batch in segment.log.batches()
-            if batch.last_offset >= log.log_start_offset and batch.has_valid_crc()
-            for record in batch.records(MAX_DECOMPRESSED_BYTES)
-        }
         now_ms, version = self._clock.now_ms(), transaction_version(image)
-        epoch = image.topics_by_name[log.tp.topic].partitions[log.tp.partition].leader_epoch
-        log.assign_epoch(epoch)
-        for key, value in values.items():
-            if value is None or (name := parse_key(key)) is None or (stored := parse_value(value)) is None:
+        for key, value in _read_latest_values(log).items():
+            if (name := parse_key(key)) is None or (stored := parse_value(value)) is None:
                 continue
             retired = retire_producer_ids(stored, LONG_MAX)
             if retired.state is TransactionState.ONGOING:
                 retired = prepare_fence_producer(retired, transaction_version=0, now_ms=now_ms, new_producer_id=None)
                 self.aborted_ids.append(name)
-            record = transaction_record(name, retired, transaction_version=version)
-            batch_bytes = build_key_value_batch([(record.key, record.value, b"")], timestamp=now_ms, leader_epoch=epoch)
-            log.append(batch_bytes, leader_epoch=epoch, origin=AppendOrigin.COORDINATOR)
+            yield transaction_record(name, retired, transaction_version=version)
 
     def _find_expiring(self, log: PartitionLog, entry: PartitionEntry) -> None:
         if entry.retention_ms < 0:
@@ -228,3 +272,15 @@ class BackupRestore:
         end_offsets: Sequence[int] = [0, *(segment.base_offset for segment in segments[1:]), entry.end_offset]
         if end_offsets[count] > entry.start_offset:
             self.expiring_offsets[entry.topic] += end_offsets[count] - entry.start_offset
+
+
+def _read_latest_values(log: PartitionLog) -> dict[bytes, bytes]:
+    """Return the last value of each key that has not been deleted."""
+    values = {
+        record.key(): record.value()
+        for segment in log.log_segments()
+        for batch in segment.log.batches()
+        if batch.last_offset >= log.log_start_offset and not batch.attributes & CONTROL_BIT and batch.has_valid_crc()
+        for record in batch.records(MAX_DECOMPRESSED_BYTES)
+    }
+    return {key: value for key, value in values.items() if key and value is not None}

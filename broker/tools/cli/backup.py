@@ -31,8 +31,8 @@ DESCRIPTIONS = {
     "FILE lacks, is of another cluster, or is of an earlier state of the log directories, it is stored as FILE.new.",
     "verify": "Check the checksums of a backup and of every batch in it, and print its time, topics, offsets and "
     "groups. No broker is needed.",
-    "restore": "Create log directories from a backup. Transactions that were open are aborted. If the command fails or "
-    "is interrupted, no broker starts on the directories until you run it again.",
+    "restore": "Create log directories from a backup. Open transactions are aborted, and groups lose their members. "
+    "The command checks the free space first, and removes its files if it fails or is interrupted.",
 }
 MAX_LISTED_NAMES = 10
 REPAIR_ADVICE = "See the guide “Recover from corruption”."
@@ -134,6 +134,7 @@ def _restore(options: argparse.Namespace) -> None:
 
     with _open_input(options.file) as file:
         reader = ArchiveReader(file)
+        previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the files are removed
         try:
             restore = BackupRestore(reader, options.to, options.metadata_log_dir, ProgressBar)
             restore.run()
@@ -146,6 +147,8 @@ def _restore(options: argparse.Namespace) -> None:
             raise
         except (BackupError, StorageError, MetadataError, KafkaError, ProtocolError, RecordsError) as error:
             raise BackupError(f"{error}; nothing was restored") from None
+        finally:
+            signal.signal(signal.SIGTERM, previous_handler)
     lines = [f"restored a {_summarize(reader)}", *_list_caveats(reader)]
     if reader.damage:
         lines.append(f"warning: {describe_damage(reader)} Consumers skip them. {REPAIR_ADVICE}")
@@ -165,16 +168,16 @@ def _restore(options: argparse.Namespace) -> None:
     lines += [
         "",
         "To test the copy, serve it on other ports. To replace the original broker with it:",
-        "1. Stop all clients. Records after the backup are lost, and their offsets will be reused.",
-        f"2. Start the broker with its usual config, log.dirs={options.to}{metadata_dir} and "
+        f"1. Start the broker with its usual config, log.dirs={options.to}{metadata_dir} and "
         f"node.id={reader.manifest.node_id}.",
-        "3. Start the clients. Groups continue from their committed offsets in the backup. Reset any offsets that "
-        "applications store elsewhere.",
+        "2. Restart all clients, in any order. Groups continue from their committed offsets in the backup.",
+        "3. Reset any offsets that applications store elsewhere. Records after the backup are lost, and their offsets "
+        "will be reused.",
     ]
     if reader.manifest.object_store_url:
         lines.append(
             "The broker only reads the object store. If it replaces the original broker, run "
-            "`odradek restore server.properties --take-over` before step 2. Retention then deletes the tiered "
+            "`odradek restore server.properties --take-over` before step 1. Retention then deletes the tiered "
             "records that have expired, unless you add --override odradek.log.retention.enable=false."
         )
     print_lines(lines)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os.path
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
 
 from odradek.broker.tools.inventory import Progress
 from odradek.broker.tools.restore.plan import RestoreError
@@ -64,6 +65,42 @@ class TargetDirs:
                 except BlockingIOError:
                     raise RestoreError(f"{log_dir.path} is in use by a broker or another tool; stop it first") from None
             yield
+
+    @contextmanager
+    def write(self, cluster_id: str) -> Iterator[None]:
+        """Create, lock and format the directories. If the block fails, remove everything that the restore created."""
+        self.check_empty()  # before `lock` creates a file
+        lock_files = [Path(log_dir.path, LOCK_FILE) for log_dir in self.all]
+        missing = {path for file in lock_files for path in (file, *file.parents) if not os.path.lexists(path)}
+        try:
+            for log_dir in self.all:
+                os.makedirs(log_dir.path, mode=0o700, exist_ok=True)
+            with self.lock(create=True):
+                self.check_empty()  # from here on, the contents belong to this restore
+                try:
+                    self.begin(cluster_id)
+                    yield
+                except BaseException:
+                    with suppress(OSError):  # the marker then stays, and keeps a broker from starting
+                        self._discard()
+                    raise
+        except BaseException:
+            for path in sorted(missing, reverse=True):
+                with suppress(OSError):  # another process is using it
+                    if path in lock_files:
+                        lock = self._fs.lock(str(path))
+                        path.unlink()
+                        lock.release()
+                    else:
+                        path.rmdir()
+            raise
+
+    def _discard(self) -> None:
+        for log_dir in self.all:
+            self._empty(log_dir.path)
+            self._fs.unlink(os.path.join(log_dir.path, META_PROPERTIES + TMP_SUFFIX))
+        self._fs.unlink(self._marker_path + TMP_SUFFIX)
+        self._fs.unlink(self._marker_path)
 
     def check_empty(self) -> None:
         """Raise RestoreError if a directory has files that an interrupted restore did not write."""

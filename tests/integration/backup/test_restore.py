@@ -5,11 +5,15 @@ from __future__ import annotations
 import io
 import json
 import random
+import signal
 import stat
+import subprocess
+import sys
 import tarfile
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -30,7 +34,9 @@ from tests.support.clients.raw_client import eventually
 from tests.support.clients.share_queue import ACCEPT, ShareSessionClient, join_share_group, set_group_configs
 from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
 from tests.support.clients.transactions import read_committed
+from tests.support.faults import mounts
 from tests.support.formats import batches
+from tests.support.runner.prerequisites import skip_or_fail
 
 FEW_PARTITIONS = dict.fromkeys(
     (
@@ -284,11 +290,9 @@ def test_hostile_archive_restores_nothing(archive: bytes, tmp_path: Path, attack
     path.write_bytes(ATTACKS[attack](members))
     cli.run_expecting_error("backup", "restore", str(path), "--to", str(broker.data_directory))
     assert not list(tmp_path.rglob("escaped*")) and not Path("/escaped").exists()
-    if broker.data_directory.exists():
-        with pytest.raises(BrokerStartupError, match="restore"):
-            broker.start()
+    assert not broker.data_directory.exists()
     path.write_bytes(archive)
-    restore(path, broker)  # into what the failure has left
+    restore(path, broker)
     assert (broker.data_directory / SEGMENT).read_bytes() == members[SEGMENT]
 
 
@@ -299,3 +303,68 @@ def test_restore_needs_an_empty_destination(archive: bytes, tmp_path: Path) -> N
     cli.run("backup", "restore", str(path), "--to", str(tmp_path / "data"))
     assert stat.S_IMODE((tmp_path / "data").stat().st_mode) == 0o700
     assert "not empty" in cli.run_expecting_error("backup", "restore", str(path), "--to", str(tmp_path / "data"))
+
+
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL], ids=lambda each: each.name)
+def test_interrupted_restore_removes_only_its_own_files(archive: bytes, tmp_path: Path, signum: signal.Signals) -> None:
+    """SAVE-05. A killed restore cannot clean up, so the next one does, and no broker starts in between."""
+    volume, path = tmp_path / "disks" / "volume", tmp_path / "backup.tar"
+    (volume / "lost+found").mkdir(parents=True)
+    (volume / "lost+found" / "file").touch()
+    existing = set(volume.parent.rglob("*"))
+    broker = BrokerProcess(tmp_path / "broker", log_dirs(volume, volume.parent / "new" / "data"))
+    command = [sys.executable, "-m", "odradek", "backup", "restore", "-", "--to", broker.properties["log.dirs"]]
+    allow_sigint = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)  # a background job ignores it
+    with subprocess.Popen(command, stdin=subprocess.PIPE, preexec_fn=allow_sigint) as process:
+        process.stdin.write(archive[:-1])
+        process.stdin.flush()
+        eventually((volume / SEGMENT).exists)
+        process.send_signal(signum)
+        assert process.wait(30)
+    if signum == signal.SIGKILL:
+        with pytest.raises(BrokerStartupError, match="restore"):
+            broker.start()
+    else:
+        assert set(volume.parent.rglob("*")) == existing
+    path.write_bytes(archive)
+    restore(path, broker)
+
+
+@pytest.mark.external
+def test_restore_that_does_not_fit_leaves_the_disk_as_it_was(broker_factory: BrokerFactory, tmp_path: Path) -> None:
+    """SAVE-05. Each directory would fit by itself."""
+    if reason := mounts.unavailable_reason():
+        skip_or_fail(reason)
+    directories, path = new_directories(tmp_path / "old", 2), tmp_path / "backup.tar"
+    broker = broker_factory(log_dirs(*directories))
+    with broker.connect() as client:
+        create_in(client, "t", *directories, preallocate="true")
+        for partition in [0, 1] * 10:
+            client.append("t", batches.of_size(1_000_000), partition)
+    back_up(broker, path)
+    with mounts.mounted(tmp_path / "disk", inodes=64) as disk:
+        arguments = ("backup", "restore", str(path), "--to", f"{disk.path}/a,{disk.path}/b")
+        disk.fill(leave_bytes=36_000_000)
+        existing = set(disk.path.iterdir())
+        assert "needs 41 MB" in cli.run_expecting_error(*arguments)
+        assert set(disk.path.iterdir()) == existing
+
+        disk.free()
+        disk.exhaust_inodes()  # the check does not foresee this
+        existing = set(disk.path.iterdir())
+        for name in list(disk.path.glob(".filler-names/*")):
+            name.unlink()
+            if (result := cli.run_unchecked(*arguments)).code == 0:
+                break
+            assert "No space left" in result.err and set(disk.path.iterdir()) == existing
+        assert result.code == 0
+
+
+@pytest.mark.parametrize(
+    "command", ["restore", "serve", "config", "topics --list --bootstrap-server localhost:1 --command-config"]
+)
+def test_backup_in_place_of_a_config_names_the_right_command(archive: bytes, tmp_path: Path, command: str) -> None:
+    """SAVE-08."""
+    (path := tmp_path / "backup.tar").write_bytes(archive)
+    result = cli.run_unchecked(*command.split(), str(path))
+    assert result.code and result.err.count("\n") == 1 and "odradek backup restore" in result.err
