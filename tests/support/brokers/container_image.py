@@ -84,16 +84,17 @@ def _build_lock() -> Iterator[None]:
         yield
 
 
-def ensure_built() -> str:
-    """Return the image name for the current sources, building the image if necessary."""
-    name = f"{REPOSITORY}:{FORM}-{_hash_build_context()}"
+def ensure_built(suite: str = DEBIAN_SUITE) -> str:
+    """Return the image name for the current sources and a Debian release, building the image if necessary."""
+    name, base = f"{REPOSITORY}:{suite}-{FORM}-{_hash_build_context()}", f"{BASE}:{suite}"
     with _build_lock():
         images = buildah("images", "--format", "{{.Name}}:{{.Tag}}").splitlines()
-        if f"{BASE}:latest" not in images:
-            _build_base()
+        if base not in images:
+            _build_base(base, suite)
         if name not in images:
-            _build(name)
-        buildah("tag", name, DOCUMENTED_NAME)  # a later build of other sources may have taken this name
+            _build(name, base)
+        if suite == DEBIAN_SUITE:
+            buildah("tag", name, DOCUMENTED_NAME)  # a later build of other sources may have taken this name
     return name
 
 
@@ -109,9 +110,9 @@ def _hash_build_context() -> str:
     return content.hexdigest()[:16]
 
 
-def _build(name: str) -> None:
+def _build(name: str, base: str) -> None:
     builder = shlex.join(_buildah_command())
-    options = f"--isolation chroot --layers=false --quiet --build-arg BASE={BASE} --tag {name}"
+    options = f"--isolation chroot --layers=false --quiet --build-arg BASE={base} --tag {name}"
     pure = "1" if FORM == "pure" else ""
     subprocess.run(
         ["make", "--no-print-directory", "image", f"PURE={pure}", f"BUILDER={builder}", f"IMAGE_OPTIONS={options}"],
@@ -122,13 +123,13 @@ def _build(name: str) -> None:
     )
 
 
-def _build_base() -> None:
+def _build_base(name: str, suite: str) -> None:
     """Build a minimal Debian base with the host's package index config and certificates."""
     container = buildah("from", "scratch")
     root = Path(buildah("mount", container))
     # As in Debian's official image, dpkg does not flush each file and apt does not download translations.
     options = ("--variant=minbase", "--dpkgopt=force-unsafe-io", '--aptopt=Acquire::Languages "none"')
-    command = ["mmdebstrap", *options, DEBIAN_SUITE, str(root)]
+    command = ["mmdebstrap", *options, suite, str(root)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=BUILD_TIMEOUT_S, check=False)
     assert result.returncode == 0, result.stdout[-2000:] + result.stderr
     if HOST_CERTIFICATES.exists():
@@ -136,7 +137,7 @@ def _build_base() -> None:
         certificates.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(HOST_CERTIFICATES, certificates)
     (root / "etc" / "pip.conf").write_text(_pip_config(), encoding="utf-8")
-    buildah("commit", "--quiet", "--rm", container, BASE, timeout_s=BUILD_TIMEOUT_S)
+    buildah("commit", "--quiet", "--rm", container, name, timeout_s=BUILD_TIMEOUT_S)
 
 
 def _pip_config() -> str:
