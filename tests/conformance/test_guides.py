@@ -10,7 +10,6 @@ import pytest
 from odradek.testing.certificates import CertificateAuthority
 from tests.support.checkers.guides import Terminal, code_blocks
 from tests.support.clients.raw_client import eventually
-from tests.support.runner.prerequisites import skip_or_fail
 from tests.support.services.postgres import Postgres
 
 pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brokers")]
@@ -101,8 +100,7 @@ def test_quickstart_and_upgrade(terminal: Terminal, tmp_path: Path):
         assert "4.2-IV1" in terminal.follow("how-to/upgrade", "Change feature levels")
 
 
-BACKUP_ENVIRONMENT = """export ODRADEK_URL=https://127.0.0.1:9404 ODRADEK_COMMAND_CONFIG=admin.properties
-export RESTIC_REPOSITORY=repository RESTIC_PASSWORD=secret RESTIC_CACHE_DIR=cache"""
+BACKUP_ENVIRONMENT = "export ODRADEK_URL=https://127.0.0.1:9404 ODRADEK_COMMAND_CONFIG=admin.properties"
 
 
 def test_backup_of_a_secured_broker(terminal: Terminal, tmp_path: Path):
@@ -122,30 +120,6 @@ def test_backup_of_a_secured_broker(terminal: Terminal, tmp_path: Path):
     terminal.run(restore)
     with terminal.serving(serve):
         assert terminal.run(ROUND_TRIP.replace("order-1", "order-2")) == "order-2\n"
-
-
-def test_backup_with_restic(terminal: Terminal, tmp_path: Path):
-    if shutil.which("restic") is None:
-        skip_or_fail("restic is not installed")
-    back_up, restore = code_blocks(BACKUP, heading="Encrypt and upload")
-    produce = "head -c {}000000 /dev/urandom | base64 -w 50000 | odradek produce {}".format
-
-    def measure_repository() -> int:
-        return sum(path.stat().st_size for path in (tmp_path / "repository/data").glob("*/*"))
-
-    terminal.install()
-    with terminal.serving(SERVE):
-        terminal.run(BACKUP_ENVIRONMENT, produce(45, "idle"), produce(45, "orders"), back_up)
-    first_bytes = measure_repository()
-    with terminal.serving(SERVE):  # a restart must not change the bytes of the older records
-        terminal.run(BACKUP_ENVIRONMENT, produce(5, "orders"), back_up.removeprefix("restic init\n"))
-        offsets = terminal.run(BACKUP_ENVIRONMENT, "odradek get-offsets --time latest")
-    # Three places have changed, and restic's chunks have a random size of about 1.5 MB, and at most 8 MB.
-    assert first_bytes > 90e6 and measure_repository() - first_bytes < 5e6 + 25e6
-    shutil.rmtree(tmp_path / "data")
-    terminal.run(BACKUP_ENVIRONMENT, restore)
-    with terminal.serving(SERVE):
-        assert terminal.run(BACKUP_ENVIRONMENT, "odradek get-offsets --time latest") == offsets
 
 
 def test_topics(terminal: Terminal):

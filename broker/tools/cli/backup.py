@@ -18,6 +18,7 @@ from odradek.broker.background.backup.errors import BackupError
 from odradek.broker.tools.backup.comparison import describe_damage, find_objection
 from odradek.broker.tools.backup.destination import Destination, choose_destination
 from odradek.broker.tools.backup.download import BackupClient, verify_archive
+from odradek.broker.tools.backup.restic import ResticDestination
 from odradek.broker.tools.cli.client_options import add_http_options, load_http_config
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
@@ -47,6 +48,11 @@ def run(arguments: Sequence[str]) -> int:
     stream = "output" if action == "create" else "input"
     parser.add_argument("file", metavar="FILE", help=f"the archive, or - for standard {stream}")
     if action == "create":
+        parser.add_argument(
+            "--restic",
+            metavar="HOST",
+            help="treat FILE as the directory from `odradek init --restic`, and store snapshots for this host name",
+        )
         add_http_options(parser)
     elif action == "verify":
         parser.add_argument("--json", action="store_true", help="print the manifest, with every partition, as JSON")
@@ -66,7 +72,11 @@ def _create(options: argparse.Namespace) -> None:
     with load_http_config(options) as (url, config):
         client = BackupClient(url, config)
         try:
-            _back_up(client, choose_destination(options.file))
+            path = options.file
+            _back_up(client, ResticDestination(path, options.restic) if options.restic else choose_destination(path))
+        except KeyboardInterrupt:
+            client.report({"failure": "the command was stopped, or has timed out"})
+            raise
         except (BackupError, OSError) as error:
             reason = f"cannot write {options.file}: {error.strerror}" if isinstance(error, OSError) else str(error)
             client.report({"failure": reason})

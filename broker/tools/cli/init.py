@@ -43,17 +43,20 @@ def run(arguments: Sequence[str]) -> int:
     """Run the command and return its exit status."""
     parser = _build_parser()
     options = parser.parse_args(arguments)
-    check_mutually_exclusive(parser, options, "renew", *CREATION_OPTIONS)
+    check_mutually_exclusive(parser, options, "renew", *CREATION_OPTIONS, "restic")
     if options.renew is None and not options.host:
         parser.error("--host is required: the name or IP address at which clients reach this machine")
     if (options.key or options.ca) and not options.certificate:
         parser.error("--key and --ca require --certificate")
     if (options.port or DEFAULT_PORT) == (options.http_port or DEFAULT_HTTP_PORT):
         parser.error("--port and --http-port must differ")
-    if options.disk_budget and not options.backup_dir:
+    if options.disk_budget and not (options.backup_dir or options.restic):
         parser.error(
-            "--disk-budget requires --backup-dir on another disk, because the logs leave no space for a backup"
+            "--disk-budget requires --restic, or --backup-dir on another disk, because the logs leave no space for a "
+            "backup"
         )
+    if bool(options.restic) != bool(options.restic_password_file):
+        parser.error("--restic and --restic-password-file require each other")
     require_extras(security="odradek init")
     from odradek.broker.tools.installation.layout import InstallationError
 
@@ -68,7 +71,8 @@ def _build_parser() -> CommandParser:
     parser = CommandParser(
         "init",
         "Create a single node with TLS, passwords, ACLs, a systemd service, a daily backup and a Prometheus config. "
-        "The command writes only inside DIR, which must be new or empty, and prints the remaining steps.",
+        "The command writes only inside DIR, which must be new or empty, and prints the remaining steps. "
+        "If you repeat it, it only updates the backup units, and can add --restic.",
     )
     add = parser.add_argument
     add("directory", type=_parse_path, metavar="DIR", help="the directory for the config, the secrets and the data")
@@ -95,11 +99,23 @@ def _build_parser() -> CommandParser:
         help="a directory that the user can write to, preferably on another disk (default: DIR/backups)",
     )
     add(
+        "--restic",
+        type=_parse_repository,
+        metavar="REPOSITORY",
+        help="keep a week of backups, with the config and the keys, in a restic repository instead of a file",
+    )
+    add(
+        "--restic-password-file",
+        type=Path,
+        metavar="FILE",
+        help="a file with the repository's password, which you must also keep on another machine",
+    )
+    add(
         "--disk-budget",
         type=_parse_range(1, 100),
         metavar="PERCENT",
         help="delete the oldest records early to stay below this share of the available space, instead of rejecting "
-        "producers; requires --backup-dir",
+        "producers; requires --backup-dir or --restic",
     )
     add("--strict-retention", action="store_true", help="delete records soon after they expire")
     add("--certificate", type=Path, metavar="FILE", help="use your own PEM certificate, followed by its intermediates")
@@ -122,6 +138,14 @@ def _parse_path(text: str) -> Path:
     if not re.fullmatch(r"[\w/.+@-]+", str(path), re.ASCII):  # anything else needs quoting in a unit or in log.dirs
         raise ArgumentTypeError(f"{str(path)!r} may contain only ASCII letters, digits and the characters / . _ - + @")
     return path
+
+
+def _parse_repository(text: str) -> str:
+    if not re.match(r"(?!local:)[a-z0-9]+:", text):
+        return str(_parse_path(text.removeprefix("local:")))
+    if text.startswith("sftp:") and not re.fullmatch(r"sftp:(//\w[\w.@:-]*/|\w[\w.@-]*:).+", text, re.ASCII):
+        raise ArgumentTypeError("expected sftp:USER@HOST:PATH or sftp://USER@HOST:PORT/PATH")
+    return text
 
 
 def _parse_host(text: str) -> str:
@@ -163,10 +187,20 @@ def _find_user(name: str | None) -> pwd.struct_passwd:
 
 def _create(options: Namespace) -> None:
     from odradek.broker.tools.installation import certificates
-    from odradek.broker.tools.installation.layout import Installation
+    from odradek.broker.tools.installation.layout import CONFIG_FILE, Installation
+    from odradek.broker.tools.installation.restic import ResticRepository
 
-    if options.backup_dir and (options.directory / "data").is_relative_to(options.backup_dir):
-        raise CommandError("--backup-dir must not contain the data, because the broker is denied access to it")
+    backup_dir, repository = options.backup_dir or options.directory / "backups", None
+    if options.restic:
+        repository = ResticRepository(options.restic, options.restic_password_file)
+        backup_dir = Path(options.restic) if options.restic.startswith("/") else options.directory / "backups"
+        if Path(options.restic).is_relative_to(options.directory):
+            raise CommandError(f"the restic repository must be outside {options.directory}")
+        if fault := repository.find_fault():
+            raise CommandError(fault)
+    if (options.directory / "data").is_relative_to(backup_dir):
+        raise CommandError(f"{backup_dir} must not contain the data, because the broker is denied access to it")
+    config = options.directory / CONFIG_FILE
     if options.certificate is None:
         certificate = certificates.issue_certificate(options.host)
     else:
@@ -179,13 +213,16 @@ def _create(options: Namespace) -> None:
         hosts=options.host,
         port=options.port or DEFAULT_PORT,
         http_port=options.http_port or DEFAULT_HTTP_PORT,
-        user=_find_user(options.user),
-        backup_dir=options.backup_dir or options.directory / "backups",
+        user=_find_user(options.user or (str(config.stat().st_uid) if config.exists() else None)),
+        backup_dir=backup_dir,
+        repository=repository,
         certificate=certificate,
         disk_budget_percent=options.disk_budget or -1,
         is_retention_strict=options.strict_retention,
     )
     is_new = installation.create(lambda path, passwords: format_with_users(str(path), DEFAULT_MECHANISM, passwords))
+    if installation.update_backup():
+        print_lines(["Updated the backup units. Copy them and run `sudo systemctl daemon-reload`."])
     print_lines(_describe_next_steps(installation, is_new=is_new))
     sys.stdout.flush()
     for warning in _check_installation(installation):
@@ -206,6 +243,11 @@ def _describe_next_steps(installation: Installation, *, is_new: bool) -> list[st
     program = "odradek" if shutil.which("odradek") else shlex.join([sys.executable, "-m", "odradek"])
     sudo = "sudo " if installation.user.pw_uid != os.geteuid() else ""
     login = f"--command-config {directory}/admin.properties"
+    backup = f"{installation.backup_dir}/odradek.tar"
+    advice = f"Copy the backup, and everything in {directory} except data, to another machine."
+    if installation.repository:
+        backup = f"{sudo}{directory}/restic/run snapshots (add any credentials to that script first)"
+        advice = "Keep the repository's password and credentials on another machine. A restore needs them."
     return [
         f"Created an installation in {directory}." if is_new else f"The installation in {directory} already exists.",
         "",
@@ -220,9 +262,9 @@ def _describe_next_steps(installation: Installation, *, is_new: bool) -> list[st
         f"Clients:         {installation.address}",
         f"Console:         https://{installation.http_address}, as admin with the password in admin.properties",
         f"Prometheus:      {directory}/prometheus/prometheus.yml",
-        f"Daily backup:    {installation.backup_dir}/odradek.tar",
+        f"Daily backup:    {backup}",
         "",
-        f"Copy the backup, and everything in {directory} except data, to another machine.",
+        advice,
     ]
 
 
@@ -252,7 +294,7 @@ def _check_installation(installation: Installation) -> Iterator[str]:
             yield f"{INSTALLED_UNIT} serves another directory; to keep that service, rename the new units first"
     with suppress(OSError):
         devices = {path.stat().st_dev for path in (installation.backup_dir, installation.directory / "data")}
-        if installation.disk_budget_percent > 0 and len(devices) == 1:
+        if installation.disk_budget_percent > 0 and len(devices) == 1 and not installation.repository:
             yield "the backup shares the disk with the data, so it will shrink the disk budget and then fail"
     if is_loopback(host):
         yield f"only clients on this machine can connect to {host}"

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from odradek._files import sync_directory, write_file
-from odradek.broker.tools.installation import templates
+from odradek.broker.tools.installation import restic, templates
 from odradek.broker.tools.installation.certificates import AUTHORITY_FILE, KEYSTORE_FILE, BrokerCertificate
 from odradek.broker.tools.installation.client_files import DEFAULT_MECHANISM, ClientFiles, generate_password
 from odradek.config.listeners import format_local_address
@@ -48,6 +48,7 @@ class Installation:
         options: The command-line options. They are stored in the config, and a repeated command must have the same.
         hosts: The names in the certificate. The first one is advertised.
         user: The service's user.
+        backup_dir: Holds the archive, or is the restic repository if that is local.
         disk_budget_percent: -1 for no disk budget.
     """
 
@@ -58,6 +59,7 @@ class Installation:
     http_port: int
     user: pwd.struct_passwd
     backup_dir: Path
+    repository: restic.ResticRepository | None
     certificate: BrokerCertificate
     disk_budget_percent: int
     is_retention_strict: bool
@@ -141,8 +143,8 @@ class Installation:
         )
         write_file(staging / "prometheus/prometheus.yml", scrape_config, 0o644)
         write_file(staging / "prometheus/odradek-backup-alerts.yml", templates.PROMETHEUS_ALERTS, 0o644)
-        # Our own certificate also covers the loopback address, so backups depend on neither DNS nor a firewall.
-        self._write_units(staging / "systemd", url if authority is None else f"https://127.0.0.1:{self.http_port}")
+        for name, text in self._format_units().items():
+            write_file(staging / "systemd" / name, text, 0o644)
         for name in ("prometheus", "systemd"):
             (staging / name).chmod(0o755)
 
@@ -165,20 +167,52 @@ class Installation:
             disk_budget_percent=self.disk_budget_percent,
         )
 
-    def _write_units(self, directory: Path, url: str) -> None:
-        for name, template in (
-            ("odradek.service", templates.BROKER_SERVICE),
-            ("odradek-backup.service", templates.BACKUP_SERVICE),
-            ("odradek-backup.timer", templates.BACKUP_TIMER),
-        ):
-            text = template.format(
+    def _format_units(self) -> dict[str, str]:
+        # Our own certificate also covers the loopback address, so backups depend on neither DNS nor a firewall.
+        address = self.http_address if self.certificate.authority is None else f"127.0.0.1:{self.http_port}"
+        destination = (
+            f"{self.directory} --restic {self.hosts[0]}" if self.repository else f"{self.backup_dir}/odradek.tar"
+        )
+        return {
+            name: template.format(
                 directory=self.directory,
                 backup_dir=self.backup_dir,
+                destination=destination,
                 program=shlex.join(PROGRAM).replace("%", "%%"),
-                url=url,
+                url=f"https://{address}",
                 sandbox=templates.SANDBOX.format(user=self.user.pw_name),
             )
-            write_file(directory / name, text, 0o644)
+            for name, template in (
+                ("odradek.service", templates.BROKER_SERVICE),
+                (
+                    "odradek-backup.service",
+                    templates.BACKUP_SERVICE + (templates.RESTIC_SETTINGS if self.repository else ""),
+                ),
+                ("odradek-backup.timer", templates.BACKUP_TIMER),
+                ("odradek-backup-retry.timer", templates.BACKUP_RETRY_TIMER),
+            )
+        }
+
+    def update_backup(self) -> bool:
+        """Add the restic repository and update the backup units after `create`. Return whether a unit has changed.
+
+        Raises:
+            InstallationError: The installation already has another repository.
+        """
+        if (script := self.directory / restic.DIRECTORY / restic.SCRIPT_FILE).exists():
+            if not (self.repository and self.repository.is_installed(self.directory)):
+                raise InstallationError(
+                    f"--restic and its password must match {script}; to change them, edit that file"
+                )
+        elif self.repository:
+            self.repository.install(self.directory)
+        has_changed = False
+        for name, text in self._format_units().items():
+            path = self.directory / "systemd" / name
+            if name.startswith("odradek-backup") and not (path.exists() and path.read_text() == text):
+                write_file(path, text, 0o644)
+                has_changed = True
+        return has_changed
 
     def _move_into_place(self, staging: Path) -> None:
         for source in sorted(staging.iterdir(), key=lambda path: path.name == CONFIG_FILE):

@@ -110,7 +110,7 @@ KillMode=mixed
 LimitNOFILE=100000
 
 ReadWritePaths=-{directory}/data
-InaccessiblePaths=-{directory}/tls/ca.key -{directory}/admin.properties -{backup_dir}
+InaccessiblePaths=-{directory}/tls/ca.key -{directory}/admin.properties -{directory}/restic -{backup_dir}
 # This keeps the broker from reaching those files through the processes of the backup service.
 PrivateUsers=yes
 {sandbox}
@@ -124,19 +124,57 @@ BACKUP_SERVICE = """\
 Description=Odradek backup and certificate renewal
 After=odradek.service
 RequiresMountsFor={directory} {backup_dir}
+# With Restart=, systemd 252 would delay `systemctl start` until the next retry.
+OnFailure=odradek-backup-retry.timer
+Conflicts=odradek-backup-retry.timer
 
 [Service]
 Type=oneshot
 Environment=ODRADEK_COMMAND_CONFIG={directory}/admin.properties ODRADEK_URL={url}
-ExecStart={program} backup create {backup_dir}/odradek.tar
+ExecStart={program} backup create {destination}
 # This command also runs after a failed backup.
 ExecStopPost={program} init {directory} --renew
 SyslogIdentifier=odradek-backup
-Restart=on-failure
-RestartSec=1h
+# A destination that does not respond must not prevent the next backup.
+TimeoutStartSec=20h
+KillMode=mixed
 
 ReadWritePaths=-{backup_dir} {directory}/tls
 {sandbox}
+"""
+
+RESTIC_SETTINGS = """
+# restic reads files that belong to root: its password, its SSH key, and a part of the installation.
+CapabilityBoundingSet=CAP_DAC_READ_SEARCH
+AmbientCapabilities=CAP_DAC_READ_SEARCH
+CacheDirectory=odradek-backup
+Environment=RESTIC_CACHE_DIR=%C/odradek-backup
+"""
+"""This is appended to BACKUP_SERVICE."""
+
+RESTIC_SCRIPT = """\
+#!/bin/sh
+# Runs restic on the repository of this installation, for the daily backup and for you.
+export RESTIC_REPOSITORY={repository}
+export RESTIC_PASSWORD_FILE={password_file}
+# Export any credentials here, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+
+exec restic {options}"$@"
+"""
+
+# The service's user has no home directory.
+RESTIC_SFTP_OPTION = """\
+-o "sftp.command=ssh -o BatchMode=yes -o ServerAliveInterval=60 -o UserKnownHostsFile={home}/.ssh/known_hosts \\
+    -o IdentityFile={home}/.ssh/id_ed25519 -o IdentityFile={home}/.ssh/id_rsa {server} -s sftp" """
+
+BACKUP_RETRY_TIMER = """\
+[Unit]
+Description=Retry of a failed Odradek backup
+PartOf=odradek-backup.timer
+
+[Timer]
+OnActiveSec=1h
+Unit=odradek-backup.service
 """
 
 BACKUP_TIMER = """\

@@ -56,6 +56,7 @@ class Terminal:
         self.directory = directory
         self._broker_count = 0
         self._ports = {port: str(free_port()) for port in ("8081", "9092", "9093", "9404", "19092", "19404")}
+        self.port_options = f"--port {self._ports['9092']} --http-port {self._ports['9404']}"
         self._environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
         self.save("ports.properties", "listeners=PLAINTEXT://127.0.0.1:9092\nodradek.http.listener=127.0.0.1:9404\n")
 
@@ -64,8 +65,7 @@ class Terminal:
 
     def install(self) -> None:
         """Create an installation for a loopback listener, and move it into the directory."""
-        ports = f"--port {self._ports['9092']} --http-port {self._ports['9404']}"
-        self.run(f'odradek init new --host broker.example.org {ports} --user "$(id -u)"', "mv new/* .")
+        self.run(f'odradek init new --host broker.example.org {self.port_options} --user "$(id -u)"', "mv new/* .")
         config = self.directory / "server.properties"
         config.write_text(config.read_text().replace("0.0.0.0", "127.0.0.1"))
 

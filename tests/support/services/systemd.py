@@ -15,10 +15,18 @@ from tests.support.runner.prerequisites import require_program, skip_or_fail
 HOST_NAME, SERVER_ADDRESS, CLIENT_ADDRESS = "broker.example.org", "192.0.2.1", "192.0.2.2"
 TIMEOUT_S = 180
 PATH = "PATH=/usr/sbin:/usr/bin"
-HOSTS = f"127.0.0.1 localhost\n{SERVER_ADDRESS} {HOST_NAME} kafka.example.org\n"
-INSTALL = (
-    "apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends systemd sudo"
-)
+HOSTS = f"127.0.0.1 localhost\n{SERVER_ADDRESS} {HOST_NAME} kafka.example.org\n{CLIENT_ADDRESS} nas.example.org\n"
+DEBIAN_SUITES = {"bookworm": 252, "trixie": 257}
+"""The version of systemd in Debian 12 and 13."""
+INSTALL = """apt-get update -qq
+DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends systemd sudo restic openssh-server
+systemctl disable ssh
+"""
+SFTP_SERVER = """
+cd "$1" && mount --rbind /dev dev && mkdir -p run/sshd
+exec chroot . sh -ec 'useradd --create-home --password "*" restic
+    /usr/sbin/sshd -o AuthorizedKeysFile=/keys; echo; read -r _'
+"""
 BOOT = """
 mount --bind "$1" "$1" && cd "$1"
 mount -t proc proc proc && mount --bind -o ro proc/sys proc/sys
@@ -35,14 +43,40 @@ exec env -i container=test setpriv --bounding-set=-sys_module,-sys_time,-sys_raw
 class Server:
     """Runs commands on the server and on the client machine."""
 
-    def __init__(self, directory: Path, root: Path, cgroup: Path, server_network: int, client_network: int) -> None:
-        self.root = root
+    def __init__(self, directory: Path, image: str, cgroup: Path, server_network: int, client_network: int) -> None:
+        self._image = image
+        self._resources = ExitStack()
         self._directory = directory
         self._cgroup = cgroup
         self._server_network = server_network
         self._client_network = client_network
         self._process: subprocess.Popen[bytes] | None = None
         self._init_pid = ""
+
+    def install(self, machine_name: str) -> None:
+        """Boot a new machine that has only the packages. It gets the address of any previous one."""
+        self.kill()
+        self.root = self._create_root()
+        (self.root / "etc/hostname").write_text(machine_name)
+        self.boot()
+
+    def start_sftp_server(self) -> Path:
+        """Serve the user restic at nas.example.org, and return the file for its authorized keys."""
+        root = self._create_root()
+        command = ["nsenter", f"--target={self._client_network}", "--net", "unshare", "--mount", "--pid", "--fork"]
+        self._resources.enter_context(_hold([*command, "sh", "-ec", SFTP_SERVER, "sh", str(root)]))
+        return root / "keys"
+
+    def close(self) -> None:
+        """Remove all machines."""
+        with self._resources:
+            self.kill()
+
+    def _create_root(self) -> Path:
+        container = container_image.Container(self._image, self._directory)
+        self._resources.callback(container.close)
+        (container.root / "etc/hosts").write_text(HOSTS)
+        return container.root
 
     def boot(self) -> None:
         """Start systemd, and wait until it has started the enabled units."""
@@ -101,8 +135,25 @@ def _run(command: list[str], stdin: str = "") -> str:
 
 
 @contextmanager
-def run_server(directory: Path) -> Iterator[Server]:
-    """Boot a server on which Odradek is installed in /opt/odradek."""
+def _hold(command: list[str]) -> Iterator[int]:
+    """Start a command that prints a line and then waits for the end of its input. Yield its pid."""
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None and process.stdout.readline()
+        yield process.pid
+
+
+def _build_image(suite: str) -> str:
+    base = container_image.ensure_built(suite)
+    if (name := f"{base}-server") not in container_image.buildah("images", "--format", "{{.Name}}:{{.Tag}}").split():
+        container = container_image.buildah("from", base)
+        container_image.buildah("run", "--isolation=chroot", "--user=0", container, "sh", "-ec", INSTALL, timeout_s=600)
+        container_image.buildah("commit", "--quiet", "--rm", container, name, timeout_s=600)
+    return name
+
+
+@contextmanager
+def run_server(directory: Path, suite: str) -> Iterator[Server]:
+    """Boot a server with a release of Debian, on which Odradek is installed in /opt/odradek."""
     ip = require_program("ip", package="iproute2")
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
     hierarchy = next((path for _, path, kind, *_ in mounts if kind == "cgroup2"), None)
@@ -110,27 +161,16 @@ def run_server(directory: Path) -> Iterator[Server]:
         skip_or_fail(reason)
     own_cgroup = Path("/proc/self/cgroup").read_text().rpartition("0::")[2].strip()
     with ExitStack() as stack:
-        container = container_image.Container(container_image.ensure_built(), directory)
-        stack.callback(container.close)
-        container_image.buildah(
-            "run", "--isolation=chroot", "--user=0", container.name, "sh", "-c", INSTALL, timeout_s=600
-        )
-        (container.root / "etc/hosts").write_text(HOSTS)
-        (container.root / "etc/hostname").write_text(HOST_NAME)
-
-        networks = []
-        for _ in range(2):  # each namespace lasts until the input of its process is closed
-            command = ["unshare", "--net", "sh", "-ec", f"{ip} link set lo up; echo; read -r _"]
-            process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
-            assert process.stdout is not None and process.stdout.readline()
-            networks.append(process.pid)
+        command = ["unshare", "--net", "sh", "-ec", f"{ip} link set lo up; echo; read -r _"]
+        networks = [stack.enter_context(_hold(command)) for _ in range(2)]
         link = f"{ip} link add eth0 type veth peer name eth0 netns {networks[1]};"
         for pid, address, script in zip(networks, (SERVER_ADDRESS, CLIENT_ADDRESS), (link, ""), strict=True):
             script += f"{ip} address add {address}/24 dev eth0; {ip} link set eth0 up"
             _run(["nsenter", f"--target={pid}", "--net", "sh", "-ec", script])
 
         cgroup = Path(f"{hierarchy}{own_cgroup}") / f"odradek-test-{uuid.uuid4().hex}"
-        server = Server(directory, container.root, cgroup, *networks)
-        stack.callback(server.kill)
-        server.boot()
+        server = Server(directory, _build_image(suite), cgroup, *networks)
+        stack.callback(server.close)
+        server.install(HOST_NAME)
+        assert server.run("systemctl --version").startswith(f"systemd {DEBIAN_SUITES[suite]} ")
         yield server

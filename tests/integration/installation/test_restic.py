@@ -1,0 +1,128 @@
+"""An installation keeps its backups in a restic repository, in which a failed or worse backup is never the latest."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections import Counter
+from datetime import datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from tests.support.checkers.guides import Terminal
+from tests.support.clients import cli
+from tests.support.clients.raw_client import eventually
+from tests.support.runner.prerequisites import require_program
+
+pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brokers")]
+
+SERVE = "odradek serve site/server.properties"
+LOGIN = "--command-config site/admin.properties"
+BACK_UP = f"odradek backup create site --restic 127.0.0.1 {LOGIN}"
+INIT = ("init", "site", "--host", "localhost", "--user", str(os.geteuid()))
+OPTIONS = ("--restic", "repository", "--restic-password-file", "password")
+INTERRUPTED_BACKUP = """import os, sys
+from odradek.broker.tools.backup.restic import ResticDestination
+with ResticDestination("site", "localhost").open_output() as output:
+    output.write(bytes(1_000_000))  # more than the pipe holds, so restic is reading
+    os.kill(os.getpid(), int(sys.argv[1]))
+"""
+
+
+@pytest.fixture(autouse=True)
+def password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    require_program("restic", package="restic")
+    monkeypatch.setenv("RESTIC_CACHE_DIR", str(tmp_path / "cache"))
+    (tmp_path / "password").write_text("correct horse\n")
+
+
+def restic(*arguments: str) -> str:
+    return subprocess.run(["site/restic/run", *arguments], capture_output=True, text=True, check=True).stdout
+
+
+def count_snapshots() -> Counter[str]:
+    return Counter(f"{each['hostname']} {each['tags'][0]}" for each in json.loads(restic("snapshots", "--json")))
+
+
+def test_init_reports_faults_before_it_creates_anything(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "require each other" in cli.run_expecting_error(*INIT, *OPTIONS[:2])
+    assert "text file" in cli.run_expecting_error(*INIT, *OPTIONS[:3], "missing")
+    assert "outside" in cli.run_expecting_error(*INIT, *OPTIONS, "--restic", "site/repository")
+    assert "expected sftp:" in cli.run_expecting_error(*INIT, *OPTIONS, "--restic", "sftp:$(id):path")
+    subprocess.run(["restic", "init", "-qr", "repository"], env=os.environ | {"RESTIC_PASSWORD": "other"}, check=True)
+    assert "lacks the repository's password" in cli.run_expecting_error(*INIT, *OPTIONS)
+    monkeypatch.setenv("PATH", "/nonexistent")
+    assert "requires the program restic" in cli.run_expecting_error(*INIT, *OPTIONS)
+    assert not Path("site").exists()
+
+
+def test_a_repeated_init_updates_the_backup_units_and_keeps_the_repository() -> None:
+    cli.run(*INIT)
+    unit, script = Path("site/systemd/odradek-backup.service"), Path("site/restic/run")
+    current = unit.read_text()
+    unit.write_text("from version 0.4.0")
+    assert "Updated" in cli.run(*INIT) and unit.read_text() == current
+    assert "Updated" in cli.run(*INIT, *OPTIONS) and "--restic localhost" in unit.read_text()
+    script.write_text(edited := script.read_text() + "# edited\n")
+    assert "Updated" not in cli.run(*INIT, *OPTIONS)
+    for options in ((), (*OPTIONS, "--restic", "another")):
+        assert str(script) in cli.run_expecting_error(*INIT, *options)
+    assert script.read_text() == edited and "--restic localhost" in unit.read_text()
+
+
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
+def test_an_interrupted_backup_creates_no_snapshot(signum: int) -> None:
+    cli.run(*INIT, *OPTIONS)
+    process = subprocess.Popen([sys.executable, "-c", INTERRUPTED_BACKUP, str(int(signum))], process_group=0)
+    assert process.wait() == -signum
+
+    def has_restic_exited() -> bool:
+        states = subprocess.run(["ps", "-e", "-o", "pgid=,stat="], capture_output=True, text=True, check=True).stdout
+        return not any(
+            int(group) == process.pid and state[0] != "Z" for group, state in map(str.split, states.splitlines())
+        )
+
+    eventually(has_restic_exited, timeout_s=60)
+    assert os.listdir("repository/locks") and not os.listdir("repository/snapshots")
+
+
+def test_a_week_is_kept_and_a_worse_backup_expires_nothing(tmp_path: Path) -> None:
+    terminal = Terminal(tmp_path)
+    init = f"odradek init site --host 127.0.0.1 {terminal.port_options} --user {os.geteuid()} {' '.join(OPTIONS)}"
+    terminal.run(init)
+    with terminal.serving(SERVE):
+        terminal.run(f"echo order | odradek produce orders {LOGIN}", BACK_UP)
+        for days, host, tag in (
+            *((days, "127.0.0.1", "odradek-config") for days in range(2, 16, 2)),
+            (30, "127.0.0.1", "other"),
+            *((days, "other", "odradek-new") for days in (30, 31)),
+        ):
+            time = f"{datetime.now() - timedelta(days=days):%F %T}"
+            restic(
+                "backup", f"--time={time}", f"--host={host}", f"--tag={tag}", str(tmp_path / "site"), "--exclude=data"
+            )
+        # A killed restic leaves a lock, which would prevent `forget`.
+        with subprocess.Popen(["site/restic/run", "backup", "--stdin"], stdin=subprocess.PIPE) as process:
+            eventually(lambda: [name for name in os.listdir("repository/locks") if len(name) == 64], timeout_s=60)
+            process.kill()
+        terminal.run(BACK_UP)
+        others = {"127.0.0.1 other": 1, "other odradek-new": 2}
+        assert count_snapshots() == (kept := {"127.0.0.1 odradek-data": 2, "127.0.0.1 odradek-config": 8, **others})
+
+        Path("site/restic/password").write_text("wrong")
+        terminal.run(BACK_UP, status=1)
+        assert "wrong password" in terminal.run(f"odradek status {LOGIN}", status=1)
+
+    shutil.rmtree("site")
+    terminal.run(init)
+    with terminal.serving(SERVE):
+        for _ in range(2):
+            error = terminal.run(BACK_UP, status=1)
+        assert "cluster id" in error and count_snapshots() == {**kept, "127.0.0.1 odradek-new": 1}
+        terminal.run(error.split("`")[1], BACK_UP)
+        assert count_snapshots()["127.0.0.1 odradek-kept"] == 10
