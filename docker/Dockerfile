@@ -37,10 +37,11 @@ COPY config config
 COPY protocol protocol
 COPY storage storage
 COPY src src
+# javaobj.v3 is unused, and Python 3.11 cannot compile it.
 RUN ODRADEK_PURE=$PURE /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-build-isolation . \
     && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-index \
         odradek-*.whl \
-    && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
+    && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash -x javaobj/v3 /opt/odradek/lib
 # Wrappers named after Kafka's scripts, and the paths that tools expect in Confluent's images.
 RUN /opt/odradek/bin/python -m odradek.broker.tools.cli.scripts /opt/kafka/bin \
     && install -d /opt/kafka/config /etc/kafka/docker /etc/confluent/docker \
