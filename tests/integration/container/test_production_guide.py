@@ -108,7 +108,7 @@ def check_restore_from_the_file(server: Server) -> None:
     """The block works twice, also on a mount point, and a failure leaves the broker running on its data."""
     from_file = code_blocks(GUIDE, heading="Restore the backup")[0]
     before = read_orders(server)
-    restore(server, "read_backup='head -c 30000 /srv/odradek/backups/odradek.tar'\n")
+    restore(server, "read_backup='head -c -2000 /srv/odradek/backups/odradek.tar'\n")
     assert read_orders(server) == before and get_state(server, "odradek-backup.timer") == "active"
     restore(server, from_file)
     assert read_orders(server) == before[:3]

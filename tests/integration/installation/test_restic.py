@@ -124,5 +124,6 @@ def test_a_week_is_kept_and_a_worse_backup_expires_nothing(tmp_path: Path) -> No
         for _ in range(2):
             error = terminal.run(BACK_UP, status=1)
         assert "cluster id" in error and count_snapshots() == {**kept, "127.0.0.1 odradek-new": 1}
-        terminal.run(error.split("`")[1], BACK_UP)
+        restic(*error.split("`")[1].split()[2:])
+        terminal.run(BACK_UP)
         assert count_snapshots()["127.0.0.1 odradek-kept"] == 10
