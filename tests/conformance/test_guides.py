@@ -252,6 +252,7 @@ def test_cluster_migration_and_backup(terminal: Terminal, postgres: Postgres):
     database, new_database = (postgres.url(postgres.create_database()) for _ in range(2))
     store = "file:///var/lib/store"
     cluster = f"log.dirs=cache\nodradek.cluster.postgres.url={database}\nodradek.object.store.url={store}\n"
+    cluster += "odradek.log.dir.auto.format=false\n"  # as in an installation; it does not apply to a cache
     import_node, export, activate = (
         code.replace("postgresql://odradek@db.example.com/odradek", database).replace("s3://bucket/prefix", store)
         for code in code_blocks("how-to/cluster-migration")

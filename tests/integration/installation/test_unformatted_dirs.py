@@ -68,3 +68,14 @@ def test_another_directory_is_formatted_only_on_request(terminal: Terminal, tmp_
     with terminal.serving(SERVE):
         terminal.run("odradek topics create orders --partitions 2 --command-config admin.properties")
     assert list(disk.glob("orders-*"))
+
+
+def test_a_broker_runs_without_an_unmounted_disk_that_is_removed_from_the_config(terminal: Terminal) -> None:
+    both = f"{SERVE} --override log.dirs=/srv/odradek/data,/disk2"
+    unavailable = "odradek topics --describe --unavailable-partitions --command-config admin.properties"
+    with terminal.serving(f"{both} --override odradek.log.dir.auto.format=true"):
+        terminal.run("odradek topics create orders --partitions 2 --command-config admin.properties")
+    with terminal.serving(SERVE):
+        assert terminal.run(unavailable).count("Partition:") == 1
+    with terminal.serving(both):
+        assert not terminal.run(unavailable)
