@@ -14,7 +14,7 @@ FEATURE_TESTS = {
     "retention and compaction": "integration/test_retention integration/test_compaction",
     "journal": "integration/test_journal_guarantees unit/broker/partition/test_journal",
     "recovery": "crash/test_kill",
-    "backups": "integration/backup/test_restore",
+    "backups": "integration/backup/test_previous_backup integration/backup/test_restore",
     "log directories": "conformance/test_client_log_dirs conformance/test_log_dir_moves",
     "tiered storage": "integration/tiered/test_embedded_tiering",
     "scheduled delivery": "conformance/test_scheduled_clients",

@@ -27,6 +27,7 @@ from odradek.broker.tools.cli.options import CommandParser, check_mutually_exclu
 from odradek.broker.tools.cli.output import print_lines, print_warning
 from odradek.broker.tools.cli.storage import format_with_users
 from odradek.broker.tools.installation.client_files import DEFAULT_MECHANISM
+from odradek.broker.web.console.formatting import format_bytes
 from odradek.config.listeners import WILDCARD_HOSTS, is_loopback
 
 if TYPE_CHECKING:
@@ -263,9 +264,18 @@ def _describe_next_steps(installation: Installation, *, is_new: bool) -> list[st
         f"Console:         https://{installation.http_address}, as admin with the password in admin.properties",
         f"Prometheus:      {directory}/prometheus/prometheus.yml",
         f"Daily backup:    {backup}",
+        *([] if installation.repository else _describe_backup_limit(installation)),
         "",
         advice,
     ]
+
+
+def _describe_backup_limit(installation: Installation) -> Iterator[str]:
+    from odradek.broker.tools.backup.destination import estimate_max_log_bytes
+
+    with suppress(OSError):  # `_check_installation` reports a missing directory
+        if max_bytes := estimate_max_log_bytes(str(installation.backup_dir), [str(installation.directory / "data")]):
+            yield f"{'':<17}The free space allows backups until the logs reach {format_bytes(max_bytes)}."
 
 
 def _check_installation(installation: Installation) -> Iterator[str]:

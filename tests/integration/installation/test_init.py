@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import shutil
 import ssl
 import time
 from datetime import UTC, datetime, timedelta
@@ -195,3 +196,10 @@ def test_an_unknown_stored_key_does_not_stop_startup(broker_factory: BrokerFacto
     cli.run(*arguments, "--alter", "--add-config", "odradek.of.a.later.version=1", bootstrap=broker.bootstrap)
     broker.restart()
     assert "odradek.of.a.later.version" in cli.run(*arguments, "--describe", bootstrap=broker.bootstrap)
+
+
+def test_the_limit_of_backups_on_the_data_disk_is_printed() -> None:
+    output = cli.run(*INIT)
+    [(number, unit)] = re.findall(r"backups until the logs reach ([\d,.]+)\s(\w)iB", output)
+    limit_bytes = float(number.replace(",", "")) * 1024 ** (1 + "KMGTP".index(unit))
+    assert limit_bytes == pytest.approx(shutil.disk_usage(".").free / 3.1, rel=0.1)

@@ -75,6 +75,10 @@ class InjectedDisk:
         """Make renames fail with ENOSPC after a delay until `free`, if the source ends with a glob pattern."""
         self.path.with_suffix(".norename").symlink_to(f"{delay_s} *{pattern}")
 
+    def fail_reads(self, path: Path, position: int) -> None:
+        """Make the reads of a file fail with EIO if they include a byte position."""
+        self.path.with_suffix(".noread").symlink_to(f"{position} {path}")
+
     def fail_syncs(self) -> None:
         """Make fdatasync fail with ENOSPC, as on a full thin-provisioned volume."""
         self.path.with_suffix(".nosync").touch()
@@ -111,6 +115,10 @@ def _with_faults(name: str, root: str) -> Callable[..., Any]:
                 if name == "preadv" and len(args) > 3:  # RWF_NOWAIT
                     raise BlockingIOError
                 time.sleep(0.005)
+            if name == "pread" and os.access(f"{root}.noread", os.F_OK, follow_symlinks=False):
+                position, bad_path = os.readlink(f"{root}.noread").split(" ", 1)
+                if path == bad_path and args[2] <= int(position) < args[2] + args[1]:
+                    raise OSError(errno.EIO, os.strerror(errno.EIO))
             if lacks_space(path, args):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return real_call(*args, **kwargs)

@@ -7,7 +7,7 @@ import pytest
 
 from odradek.protocol.records.control import build_marker, parse_marker
 from odradek.protocol.records.errors import RecordsError
-from odradek.storage.segment.damage import UNUSED_SPACE, DamagedRange, iter_segment
+from odradek.storage.segment.damage import UNUSED_SPACE, DamagedRange, StreamChecker, iter_segment
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.quarantine import quarantine
 from tests.support.faults.corruption import patch_batch
@@ -159,3 +159,33 @@ def test_marker_is_damage_exactly_if_it_cannot_be_replayed(scan, tmp_path):
     path.write_bytes(marker[:8] + struct.pack(">i", 49) + marker[12:61])
     emptied_by_compaction = patch_batch(path, 0, 57, bytes(4)).read_bytes()
     assert scan(emptied_by_compaction) == ([emptied_by_compaction], [])
+
+
+def check_stream(segments, end_offset, chunk_bytes):
+    checker = StreamChecker(end_offset)
+    for base_offset, content in segments.items():
+        checker.begin_segment(base_offset, len(content))
+        for start in range(0, len(content), chunk_bytes):
+            checker.update(bytes(content[start : start + chunk_bytes]))
+    return checker.finish()
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 7, 100, 10_000])
+def test_a_stream_reports_each_changed_byte_with_its_batch(chunk_bytes):
+    legacy = b"".join(batches.legacy_message(b"v" * 40 * offset, magic=offset, offset=offset) for offset in (0, 1))
+    log = [batch(offset) for offset in (2, 4, 6)]
+    assert check_stream({0: legacy, 2: b"".join(log), 8: b"", 20: batch(25)}, 30, chunk_bytes) == []
+    for position in range(3 * len(log[0])):
+        index, field = divmod(position, len(log[0]))
+        if 12 <= field < 16:  # the leader epoch has no checksum
+            continue
+        content = bytearray(b"".join(log))
+        content[position] ^= 0x40
+        ranges = check_stream({0: legacy, 2: content, 8: batch(8)}, 10, chunk_bytes)
+        expected = range(2 + 2 * index, 4 + 2 * index)
+        is_length = 8 <= field < 12
+        assert ranges == [expected] or (is_length and ranges[0].start == expected.start), position
+
+
+def test_a_stream_reports_a_segment_that_overlaps_the_next_one():
+    assert check_stream({0: batch(6), 4: batch(4)}, 10, 100) == [range(4, 8)]
