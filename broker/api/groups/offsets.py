@@ -227,10 +227,11 @@ class GroupOffsetsApi:
         if self._partitions is None:
             return False
         try:
-            log = self._partitions.get(key.topic, key.partition).log
+            partition = self._partitions.get(key.topic, key.partition)
         except PartitionError:
             return False
-        return offset > log.log_end_offset and not log.config.mirror_name  # a mirror may lag behind its source
+        log = partition.log  # a mirror may lag behind its source, and a former leader behind its successor
+        return offset > log.log_end_offset and partition.is_leader and not log.config.mirror_name
 
     # -- fetch ------------------------------------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from odradek.broker.coordinator.group.records import (
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.transaction.records import parse_key, parse_value, transaction_record
 from odradek.broker.coordinator.transaction.state import TransactionState, prepare_fence_producer, retire_producer_ids
-from odradek.broker.metadata.backup_state import set_backup_state
+from odradek.broker.metadata.backup_state import mark_rollback, set_backup_state
 from odradek.broker.metadata.features import METADATA_VERSION, check_feature_levels, transaction_version
 from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataImage, PartitionImage
 from odradek.broker.metadata.snapshot import SnapshotId, decode_snapshot, image_records
@@ -116,7 +116,7 @@ class BackupRestore:
                 for name in CHECKPOINT_FILES:
                     write_offsets(self._fs, os.path.join(log_dir.path, name), self._checkpoints[log_dir, name])
             records = [*image_records(image), *skip_used_ids(image, self._clock.now_ms())]
-            records += set_backup_state(last_backup_ms=manifest.time_ms)
+            records += [*set_backup_state(last_backup_ms=manifest.time_ms), *mark_rollback(self._clock.now_ms())]
             write_metadata_log(self._fs, self._dirs.metadata_dir, manifest.cluster_id, self._config, records)
             if manifest.object_store_url:
                 mark_as_restored(self._fs, self._dirs.metadata_dir.path)

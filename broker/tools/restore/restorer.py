@@ -209,7 +209,7 @@ class ClusterRestore:
                 partition = PartitionImage(node_id, epoch, 0, (node_id,), (node_id,), (directory_id,))
                 records.append(partition_record(topic_id, index, partition))
         image = MetadataImage(cluster_id, next_producer_id=max((log.max_producer_id for log in logs), default=0))
-        records += skip_used_ids(image, self._clock.now_ms())
+        records += [*skip_used_ids(image, self._clock.now_ms()), *mark_rollback(self._clock.now_ms())]
         write_metadata_log(fs, self._dirs.metadata_dir, cluster_id, self._config, records, self._bootstrap)
 
 
@@ -243,7 +243,7 @@ def write_metadata_log(
         log.load()
         log.begin_epoch()
         log.append(log.bootstrap_batch() if bootstrap else records[:1])  # metadata.version decides later encodings
-        log.append_in_chunks([*(records if bootstrap else records[1:]), *mark_rollback(SystemClock().now_ms())])
+        log.append_in_chunks(records if bootstrap else records[1:])
 
 
 def write_catalog(
