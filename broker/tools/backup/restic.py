@@ -44,7 +44,9 @@ class ResticDestination(Destination):
         self._has_previous = self._open_repository()
         with ExitStack() as stack:
             self._backup = backup = stack.enter_context(
-                self._start("backup", self._host, f"--tag={NEW_TAG}", "--stdin", f"--stdin-filename={ARCHIVE}")
+                self._start(
+                    "backup", "--json", self._host, f"--tag={NEW_TAG}", "--stdin", f"--stdin-filename={ARCHIVE}"
+                )
             )
             # restic stores a snapshot when its input ends. If this process is killed, the guard keeps that input open
             # until it has killed restic.
@@ -97,7 +99,7 @@ class ResticDestination(Destination):
         return bool(self._list_archives())
 
     def _list_archives(self, original_id: str = "") -> list[object]:
-        snapshots = json.loads(self._run("snapshots", "--no-lock", self._host, f"--tag={DATA_TAG}")) or []
+        snapshots = json.loads(self._run("snapshots", "--json", "--no-lock", self._host, f"--tag={DATA_TAG}")) or []
         return [each for each in snapshots if each.get("original", "").startswith(original_id)]
 
     def _run(self, *arguments: str, timeout_s: float | None = None) -> bytes:
@@ -114,7 +116,7 @@ class _Command:
     def __init__(self, script: str, name: str, *arguments: str) -> None:
         self._name = name
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115
-        command = ["sh", script, name, "--quiet", "--json", *arguments]
+        command = ["sh", script, name, "--quiet", *arguments]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._errors)
         self.input, self.output = cast(BinaryIO, self.process.stdin), cast(BinaryIO, self.process.stdout)
 

@@ -188,7 +188,7 @@ def _find_user(name: str | None) -> pwd.struct_passwd:
 
 def _create(options: Namespace) -> None:
     from odradek.broker.tools.installation import certificates
-    from odradek.broker.tools.installation.layout import CONFIG_FILE, Installation
+    from odradek.broker.tools.installation.layout import Installation
     from odradek.broker.tools.installation.restic import ResticRepository
 
     backup_dir, repository = options.backup_dir or options.directory / "backups", None
@@ -201,7 +201,7 @@ def _create(options: Namespace) -> None:
             raise CommandError(fault)
     if (options.directory / "data").is_relative_to(backup_dir):
         raise CommandError(f"{backup_dir} must not contain the data, because the broker is denied access to it")
-    config = options.directory / CONFIG_FILE
+    keys = options.directory / "tls"  # a repeated command keeps their owner as the service's user
     if options.certificate is None:
         certificate = certificates.issue_certificate(options.host)
     else:
@@ -214,7 +214,7 @@ def _create(options: Namespace) -> None:
         hosts=options.host,
         port=options.port or DEFAULT_PORT,
         http_port=options.http_port or DEFAULT_HTTP_PORT,
-        user=_find_user(options.user or (str(config.stat().st_uid) if config.exists() else None)),
+        user=_find_user(options.user or (str(keys.stat().st_uid) if keys.exists() else None)),
         backup_dir=backup_dir,
         repository=repository,
         certificate=certificate,

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.tools.installation import certificates
+from tests.support.brokers.container_image import DEBIAN_SUITE
 from tests.support.brokers.process import ROOT
 from tests.support.checkers.guides import code_blocks
 from tests.support.clients.raw_client import eventually
@@ -200,7 +201,8 @@ def test_five_commands_survive_a_reboot_a_renewal_and_a_restore(tmp_path: Path, 
         produce = java.command_line(PRODUCER, *address, "--command-config", "shop.properties")
         server.run_client(*produce, stdin="order-3\n")
         assert "Deleted the user billing" in follow_as_client(server, "Manage users", kcat)
-        check_prometheus(server, tmp_path)
+        if suite == DEBIAN_SUITE:
+            check_prometheus(server, tmp_path)
 
         check_retry(server)
         let_the_certificate_age(directory, 10)

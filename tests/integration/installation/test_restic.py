@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections import Counter
@@ -14,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.background.backup.errors import BackupError
+from odradek.broker.tools.backup.restic import ResticDestination
 from tests.support.checkers.guides import Terminal
 from tests.support.clients import cli
 from tests.support.clients.raw_client import eventually
@@ -91,6 +94,16 @@ def test_an_interrupted_backup_creates_no_snapshot(signum: int) -> None:
     assert os.listdir("repository/locks") and not os.listdir("repository/snapshots")
 
 
+def test_a_silent_repository_fails_the_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+    cli.run(*INIT, *OPTIONS)
+    monkeypatch.setattr("odradek.broker.tools.backup.restic.CONNECT_TIMEOUT_S", 0.5)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        url = f"rest:http://127.0.0.1:{server.getsockname()[1]}/"
+        Path("site/restic/run").write_text(f'RESTIC_PASSWORD=any exec restic --repo {url} "$@"')
+        with pytest.raises(BackupError, match="not responded"), ResticDestination("site", "localhost").open_output():
+            pass
+
+
 def test_a_week_is_kept_and_a_worse_backup_expires_nothing(tmp_path: Path) -> None:
     terminal = Terminal(tmp_path)
     init = f"odradek init site --host 127.0.0.1 {terminal.port_options} --user {os.geteuid()} {' '.join(OPTIONS)}"
@@ -114,6 +127,11 @@ def test_a_week_is_kept_and_a_worse_backup_expires_nothing(tmp_path: Path) -> No
         others = {"127.0.0.1 other": 1, "other odradek-new": 2}
         assert count_snapshots() == (kept := {"127.0.0.1 odradek-data": 2, "127.0.0.1 odradek-config": 8, **others})
 
+        # A previous archive that cannot be downloaded may still be the better one.
+        script = Path("site/restic/run")
+        script.write_text(script.read_text().replace("exec ", "test $1 != dump && exec "))
+        assert "cannot be read" in terminal.run(BACK_UP, status=1)
+
         Path("site/restic/password").write_text("wrong")
         terminal.run(BACK_UP, status=1)
         assert "wrong password" in terminal.run(f"odradek status {LOGIN}", status=1)
@@ -121,8 +139,8 @@ def test_a_week_is_kept_and_a_worse_backup_expires_nothing(tmp_path: Path) -> No
     shutil.rmtree("site")
     terminal.run(init)
     with terminal.serving(SERVE):
-        for _ in range(2):
-            error = terminal.run(BACK_UP, status=1)
+        terminal.run(BACK_UP, status=1)
+        error = terminal.run(f"odradek status {LOGIN}", status=1).partition("attempt has failed")[2]
         assert "cluster id" in error and count_snapshots() == {**kept, "127.0.0.1 odradek-new": 1}
         restic(*error.split("`")[1].split()[2:])
         terminal.run(BACK_UP)
