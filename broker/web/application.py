@@ -41,8 +41,6 @@ MAX_CONCURRENT_LOGINS = 10
 MAX_TARGET_LENGTH = 2048
 BODY_TIMEOUT_S = 5.0
 SEND_TIMEOUT_S = 10.0
-STREAM_TIMEOUT_S = 60.0
-"""How long a client may take to read one chunk of a streamed response."""
 LOGIN_CHALLENGE = 'Basic realm="Odradek", charset="UTF-8"'
 
 # Tornado logs every malformed request, including header values. Suppress this for the broker's connections only,
@@ -206,7 +204,7 @@ class _RouteHandler(RequestHandler):
                 if not self._is_streaming:
                     self._is_streaming = True
                     self._set_headers(response)
-                self._connection.set_timeout(STREAM_TIMEOUT_S)
+                self._connection.set_timeout(response.chunk_timeout_s)
                 await self._stream.drain()
                 self._connection.set_timeout(None)
                 self.write(chunk)
@@ -252,7 +250,7 @@ class _RouteHandler(RequestHandler):
         self._body.clear()
         self.application.bodies.add(-self._reserved_bytes, self._connection.tenant)
         if self._is_streaming:
-            self._connection.set_timeout(STREAM_TIMEOUT_S)
+            self._connection.set_timeout(response.chunk_timeout_s)
             if response.chunks is None:  # without the last chunk, the client knows that the body is incomplete
                 self._stream.close()
             self.finish()

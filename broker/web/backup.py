@@ -21,6 +21,8 @@ from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse, Http
 from odradek.config.views import parse_super_users
 
 CONFLICT = "409 Conflict"
+CHUNK_TIMEOUT_S = 900.0
+"""On a slow uplink, restic stops reading for minutes while it uploads its buffers."""
 MAX_CONCURRENT_REQUESTS = 4
 """One user gets half of the slots, so a running backup does not delay that user's other requests."""
 
@@ -74,7 +76,7 @@ class BackupRoutes:
             except BackupError as error:
                 raise HttpError(CONFLICT, str(error)) from None
 
-        return HttpResponse("200 OK", "application/x-tar", b"", chunks=stream())
+        return HttpResponse("200 OK", "application/x-tar", b"", chunks=stream(), chunk_timeout_s=CHUNK_TIMEOUT_S)
 
     async def _exchange_result(self, request: HttpRequest) -> HttpResponse:
         manager = self._get_manager()

@@ -151,6 +151,8 @@ class HttpResponse(NamedTuple):
     """If set, a browser saves the body under this name, which must not need escaping."""
     chunks: AsyncGenerator[bytes, None] | None = None
     """Replaces a body that is too large for memory. An HttpError after the first chunk closes the connection."""
+    chunk_timeout_s: float = 60.0
+    """How long the client may take to read one of the chunks."""
 
 
 class HttpError(Exception):

@@ -84,6 +84,11 @@ class LogCut:
         return any(segment.damage for segment in self._segments)
 
     @property
+    def is_contiguous(self) -> bool:
+        """Whether a gap between offsets is a loss, because neither compaction nor a mirror can explain it."""
+        return not (self._state.may_have_gaps or self.config.mirror_name or self.config.first_local_epoch > 0)
+
+    @property
     def was_truncated(self) -> bool:
         """Whether batches of the cut may have been overwritten. Use it on the event loop thread."""
         return self._state.truncation_count != self._truncation_count

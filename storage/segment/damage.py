@@ -236,13 +236,15 @@ class StreamChecker:
 
     Args:
         end_offset: The log end offset.
+        is_contiguous: Whether missing offsets are damage, because the log was neither compacted nor mirrored.
     """
 
-    def __init__(self, end_offset: int) -> None:
+    def __init__(self, end_offset: int, *, is_contiguous: bool) -> None:
+        self._is_contiguous = is_contiguous
         self._end_offset = end_offset
         self._ranges: list[range] = []
         self._next_offset = 0
-        self._follows_damage = False
+        self._follows_damage = self._follows_zeros = False
         self._unread_bytes = 0  # of the segment
         self._buffer = b""
         self._open_batch: BatchView | None = None  # continues in the next chunk
@@ -251,8 +253,7 @@ class StreamChecker:
     def begin_segment(self, base_offset: int, size: int) -> None:
         """Announce the next `.log`, whose bytes must all be passed to `update`."""
         if base_offset < self._next_offset:
-            self._next_offset, self._follows_damage, end_offset = base_offset, True, self._next_offset
-            self._advance(end_offset, base_offset)
+            self._ranges.append(range(base_offset, self._next_offset))
         self._advance(base_offset, base_offset)
         self._unread_bytes = size
 
@@ -271,9 +272,13 @@ class StreamChecker:
                 self._advance(batch.base_offset, batch.last_offset + 1)
                 start += batch.size
             else:
-                self._follows_damage = True
                 match = _V2_PATTERN.search(data, start + 1 + MAGIC_OFFSET)
-                start = max(start + 1, len(data) - HEADER_SIZE) if match is None else match.start() - MAGIC_OFFSET
+                end = max(start + 1, len(data) - HEADER_SIZE) if match is None else match.start() - MAGIC_OFFSET
+                if match is None and data.count(0, start, end) == end - start:
+                    self._follows_zeros = True  # preallocated space, unless offsets are missing
+                else:
+                    self._follows_damage = True
+                start = end
         self._buffer = data[start:]
 
     def finish(self) -> list[range]:
@@ -306,10 +311,12 @@ class StreamChecker:
 
     def _advance(self, intact_offset: int, next_offset: int) -> None:
         """End any damaged range before `intact_offset`. Damaged bytes count as one offset even if none is missing."""
-        if self._follows_damage:
-            start = self._ranges.pop().start if len(self._ranges) == _MAX_STREAM_RANGES else self._next_offset
+        is_loss = intact_offset > self._next_offset and (self._is_contiguous or self._follows_zeros)
+        if self._follows_damage or is_loss:
+            start = self._ranges.pop().start if len(self._ranges) >= _MAX_STREAM_RANGES else self._next_offset
             self._ranges.append(range(start, max(intact_offset, start + 1)))
-        self._next_offset, self._follows_damage = next_offset, False
+        self._next_offset = next_offset
+        self._follows_damage = self._follows_zeros = False
 
 
 def _is_malformed_marker(batch: BatchView) -> bool:

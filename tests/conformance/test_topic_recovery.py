@@ -37,6 +37,7 @@ def test_recover_one_deleted_topic(tmp_path: Path) -> None:
     restore, serve_copy, mirror, recopy, keep, promote, save_new, append_new = code_blocks(
         "how-to/backup", heading="Recover one deleted topic"
     )
+    choose_backup = code_blocks("how-to/production", heading="Restore the backup")[0]
     variables = "\n".join(mirror.splitlines()[:2])
     terminal = Terminal(tmp_path)
     terminal.install()
@@ -52,7 +53,7 @@ def test_recover_one_deleted_topic(tmp_path: Path) -> None:
         new_value = terminal.run(ADMIN, f"{READ_ORDERS} | grep -o '.value.*'")
 
     with terminal.serving(f"{SERVE} {FREQUENT_RETENTION}"):
-        assert re.search(r"warning: .*orders", terminal.run("exec 2>&1", restore))
+        assert re.search(r"warning: .*orders", terminal.run("exec 2>&1", choose_backup, restore))
         with terminal.serving(f"{serve_copy.strip()} {FREQUENT_RETENTION}"):
             assert "already exists" in terminal.run(mirror, status=1)
             assert "PAUSED" in terminal.run(variables, "odradek mirrors $copy --describe --mirror other")

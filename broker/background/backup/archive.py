@@ -52,6 +52,12 @@ class Manifest(NamedTuple):
     history: dict[str, int]
     restored_ms: int
 
+    def descends_from(self, other: Manifest) -> bool:
+        """Return whether the log directories of this backup have been in the state of the other one."""
+        last_entry = list(other.history.items())[-1:]
+        is_known = all(self.history.get(process_id, 0) >= count for process_id, count in last_entry)
+        return self.cluster_id == other.cluster_id and is_known
+
 
 class PartitionEntry(NamedTuple):
     """A log at the cut.
@@ -61,6 +67,7 @@ class PartitionEntry(NamedTuple):
         local_start_offset: The records below it are only in the object store.
         cleaner_offset: The cleaner's checkpoint, or -1 if it has none.
         retention_ms: The limit that applied, which may have come from the broker's config file. -1 means none.
+        is_contiguous: Whether every offset must have a batch. The backups of version 0.4.0 lack it.
     """
 
     topic: str
@@ -73,6 +80,7 @@ class PartitionEntry(NamedTuple):
     size_bytes: int
     retention_ms: int
     is_damaged: bool
+    is_contiguous: bool
 
     @property
     def tp(self) -> TopicPartition:
@@ -198,7 +206,10 @@ class ArchiveReader:
     def read_logs(self) -> Iterator[tuple[PartitionEntry, Member]]:
         """Yield the files of the logs, whose names are safe as relative paths. Check their batches and checksums."""
         partitions = {str(entry.tp): entry for entry in self.partitions}
-        checkers = {name: StreamChecker(entry.end_offset) for name, entry in partitions.items()}
+        checkers = {
+            name: StreamChecker(entry.end_offset, is_contiguous=entry.is_contiguous)
+            for name, entry in partitions.items()
+        }
         while (member := self._read_member()).name != CHECKSUMS:
             directory, _, name = member.name.partition("/")
             file = parse_segment_file(name)
@@ -209,8 +220,8 @@ class ArchiveReader:
                 member = member._replace(content=_check_batches(member.content, checkers[directory]))
             yield partitions[directory], member
         for name, entry in partitions.items():
-            ranges = checkers[name].finish()
-            self.damage += (Damage(entry.tp, offsets) for offsets in ranges if offsets.stop > entry.start_offset)
+            ranges = [offsets for offsets in checkers[name].finish() if offsets.stop > entry.local_start_offset]
+            self.damage += (Damage(entry.tp, offsets) for offsets in ranges)
             if entry.is_damaged and not ranges:
                 self.damage.append(Damage(entry.tp, range(0)))
         computed = self._input.checksums.encode().splitlines(keepends=True)
@@ -263,7 +274,7 @@ def _decode_manifest(data: bytes) -> tuple[Manifest, list[PartitionEntry]]:
         if (version := first["format_version"]) != FORMAT_VERSION:
             raise BackupError(f"the backup has format version {int(version)}; use the Odradek version that created it")
         [manifest] = _decode_rows(Manifest, [{"history": {}, "restored_ms": 0} | first])
-        partitions = _decode_rows(PartitionEntry, others)
+        partitions = _decode_rows(PartitionEntry, [{"is_contiguous": False} | row for row in others])
         is_valid = all(isinstance(text, str) for text in manifest.log_dirs + manifest.groups) and all(
             is_valid_topic_name(each.topic)
             and min(each.partition, each.log_dir) >= 0

@@ -235,6 +235,7 @@ class BackupStream:
                 size_bytes=log.size_bytes,
                 retention_ms=-1 if retention_ms is None else retention_ms,
                 is_damaged=log.is_damaged,
+                is_contiguous=log.is_contiguous,
             )
             entries.append(entry)
         yield archive.encode_manifest(manifest, entries)

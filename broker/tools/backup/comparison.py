@@ -11,7 +11,7 @@ from odradek.broker.tools.inventory import Progress
 MAX_LISTED_RANGES = 5
 
 
-def find_objection(new: ArchiveReader, destination: Destination, progress: Progress) -> str:
+def find_reason_to_keep(new: ArchiveReader, destination: Destination, progress: Progress) -> str:
     """Return the sentences that explain why the previous backup must be kept, or an empty string.
 
     Args:
@@ -32,17 +32,15 @@ def find_objection(new: ArchiveReader, destination: Destination, progress: Progr
                 return ""
     except OSError as error:
         return f"The previous backup cannot be read: {error.strerror or error}. {advice}"
-    return "The previous backup lacks some of this damage." if set(new.damage) - set(previous.damage) else ""
+    return "The damage is newer than the previous backup." if set(new.damage) - set(previous.damage) else ""
 
 
 def _compare_origins(new: Manifest, previous: Manifest) -> str:
-    if previous.time_ms < new.restored_ms:
+    if previous.time_ms < new.restored_ms or new.descends_from(previous):
         return ""
     if new.cluster_id != previous.cluster_id:
         return f"The broker has the cluster id {new.cluster_id}, but the previous backup has {previous.cluster_id}."
-    if any(new.history.get(process_id, 0) < count for process_id, count in list(previous.history.items())[-1:]):
-        return f"{', '.join(new.log_dirs)} continues from a state that is older than the previous backup."
-    return ""
+    return f"The broker runs on a copy of {', '.join(new.log_dirs)} that was made before the previous backup."
 
 
 def describe_damage(reader: ArchiveReader) -> str:

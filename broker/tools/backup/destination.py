@@ -21,7 +21,7 @@ ABANDONED_AFTER_S = 600
 OVERHEAD_BYTES_PER_PARTITION = 4096
 SPACE_FACTOR = 1.1
 """The free space that an archive requires, relative to its size."""
-NEW_SUFFIX = ".new"
+NEW_SUFFIX, BEFORE_REPAIR_SUFFIX = ".new", ".before-repair"
 
 
 class Destination:
@@ -50,6 +50,11 @@ class Destination:
             if is_file:
                 _platform.fsync(file.fileno())
 
+    def prepare(self, output: BinaryIO, reader: ArchiveReader) -> None:
+        """Raise BackupError if the archive whose manifest has arrived would fill its volume."""
+        if shortage := _describe_shortage(output, reader):
+            raise BackupError(shortage)
+
     @contextmanager
     def open_previous(self) -> Iterator[BinaryIO | None]:
         """Yield the archive that the new one would replace, or None. The block may stop reading at any time."""
@@ -70,6 +75,8 @@ class FileDestination(Destination):
     def __init__(self, path: str) -> None:
         super().__init__(os.path.realpath(path))
         self._directory = os.path.dirname(self.path)
+        self._new_path, self._before_repair_path = self.path + NEW_SUFFIX, self.path + BEFORE_REPAIR_SUFFIX
+        self._supersedes_new_file = False
         self.acceptance_advice = f"move {self.path} to another place"
 
     @contextmanager
@@ -87,6 +94,16 @@ class FileDestination(Destination):
         finally:
             PosixFileSystem().unlink(self._partial_path)
 
+    def prepare(self, output: BinaryIO, reader: ArchiveReader) -> None:
+        """See `Destination`."""
+        # If it is no ancestor, it may have records that no other copy has, as after a restore of the previous backup.
+        with suppress(OSError, BackupError), open(self._new_path, "rb") as file:
+            self._supersedes_new_file = reader.manifest.descends_from(ArchiveReader(file).manifest)
+        if self._supersedes_new_file and _describe_shortage(output, reader):
+            os.unlink(self._new_path)
+        if shortage := _describe_shortage(output, reader):
+            raise BackupError(f"{shortage}. {self._describe_other_files()}".rstrip(". "))
+
     @contextmanager
     def open_previous(self) -> Iterator[BinaryIO | None]:
         """See `Destination`."""
@@ -95,15 +112,22 @@ class FileDestination(Destination):
 
     def commit(self, *, replaces_previous: bool) -> str:
         """See `Destination`."""
-        new_path = self.path + NEW_SUFFIX
+        fs, follows_repair = PosixFileSystem(), replaces_previous and self._supersedes_new_file
         self._file.flush()
         _platform.fsync(self._file.fileno())
-        os.replace(self._partial_path, self.path if replaces_previous else new_path)
-        PosixFileSystem().sync_dir(self._directory)
-        if not replaces_previous:
-            return f"{self.path} was kept, and the new backup is {new_path}."
-        # It may have records that no other copy has, for example after a restore of the previous backup.
-        return f"{new_path} is from an earlier backup, and was kept." if os.path.exists(new_path) else ""
+        if follows_repair and os.path.exists(self.path):  # only that backup still has the records that were damaged
+            os.replace(self.path, self._before_repair_path)
+        os.replace(self._partial_path, self.path if replaces_previous else self._new_path)
+        fs.sync_dir(self._directory)
+        if follows_repair:
+            fs.unlink(self._new_path)
+        if replaces_previous:
+            return self._describe_other_files()
+        return f"{self.path} was kept, and the new backup is {self._new_path}."
+
+    def _describe_other_files(self) -> str:
+        paths = filter(os.path.exists, (self._new_path, self._before_repair_path))
+        return " ".join(f"The earlier backup {path} takes {os.path.getsize(path):,} bytes." for path in paths)
 
     def estimate_max_log_bytes(self, reader: ArchiveReader) -> int:
         """See `Destination`."""
@@ -123,13 +147,13 @@ def is_regular_file(file: BinaryIO) -> bool:
     return stat.S_ISREG(os.fstat(file.fileno()).st_mode)
 
 
-def check_free_space(output: BinaryIO, reader: ArchiveReader) -> None:
-    """Raise BackupError if the archive would fill its volume, which the broker may use too."""
+def _describe_shortage(output: BinaryIO, reader: ArchiveReader) -> str:
     if is_regular_file(output) and (space := os.fstatvfs(output.fileno())).f_blocks:
         size_bytes = reader.log_bytes + OVERHEAD_BYTES_PER_PARTITION * len(reader.partitions)
         needed_bytes, free_bytes = int(SPACE_FACTOR * size_bytes), space.f_bavail * space.f_frsize
         if needed_bytes > free_bytes:
-            raise BackupError(f"the backup needs {needed_bytes:,} bytes, and its destination has {free_bytes:,} free")
+            return f"the backup needs {needed_bytes:,} bytes, and its destination has {free_bytes:,} free"
+    return ""
 
 
 def estimate_max_log_bytes(directory: str, log_dirs: list[str], log_bytes: int = 0) -> int:

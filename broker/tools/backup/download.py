@@ -13,7 +13,7 @@ from odradek.broker.background.backup.archive import CHUNK_BYTES, ArchiveReader
 from odradek.broker.background.backup.errors import BackupError
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.security.http_client import HttpClient, HttpClientError
-from odradek.broker.tools.backup.destination import check_free_space, is_regular_file
+from odradek.broker.tools.backup.destination import Destination, is_regular_file
 from odradek.broker.tools.inventory import Progress
 
 TIMEOUT_S = 120.0
@@ -37,7 +37,7 @@ class BackupClient:
             timeout_s=TIMEOUT_S, max_response_bytes=MAX_ERROR_BYTES, ssl_context=config.ssl_context, uses_proxy=False
         )
 
-    def download(self, output: BinaryIO, progress: Progress) -> ArchiveReader:
+    def download(self, destination: Destination, output: BinaryIO, progress: Progress) -> ArchiveReader:
         """Verify a new backup while copying it to `output`. Raises BackupError, or OSError for a failed write."""
         has_begun = False
         try:
@@ -47,7 +47,7 @@ class BackupClient:
                     raise BackupError(f"{self._url}: {_describe_error(response.status, response.read_into)}")
                 has_begun = True
                 reader = ArchiveReader(cast(BinaryIO, source))
-                check_free_space(output, reader)
+                destination.prepare(output, reader)
                 verify_archive(reader, progress, "backing up")
                 return reader
         except HttpClientError as error:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import BinaryIO, cast
 
@@ -18,6 +20,7 @@ SCRIPT = "restic/run"
 ARCHIVE = "odradek.tar"
 DATA_TAG, CONFIG_TAG, NEW_TAG = "odradek-data", "odradek-config", "odradek-new"
 CONNECT_TIMEOUT_S = 600
+STALE_LOCK_AGE = timedelta(minutes=30)  # as in restic
 MAX_ERROR_CHARS = 400
 
 
@@ -91,12 +94,24 @@ class ResticDestination(Destination):
     def _open_repository(self) -> bool:
         """Create the repository or remove its stale locks, and return whether it has a previous archive."""
         try:
-            self._run("unlock", timeout_s=CONNECT_TIMEOUT_S)
+            lock_ids = self._run("list", "locks", "--no-lock", timeout_s=CONNECT_TIMEOUT_S).decode().split()
         except BackupError as error:
             if "Is there a repository" not in str(error):
                 raise
             self._run("init", timeout_s=CONNECT_TIMEOUT_S)  # it never overwrites a repository
+        else:
+            if lock_ids and all(map(self._may_unlock, lock_ids)):
+                self._run("unlock")
         return bool(self._list_archives())
+
+    def _may_unlock(self, lock_id: str) -> bool:
+        """Return False for the fresh lock of another user, which restic 0.14 mistakes for stale on the same machine."""
+        try:
+            lock = json.loads(self._run("cat", "lock", lock_id, "--no-lock"))
+        except BackupError:  # it has been released, or is unreadable and therefore ignored
+            return True
+        age = datetime.now(UTC) - datetime.fromisoformat(lock["time"])
+        return lock.get("uid", 0) == os.getuid() or age > STALE_LOCK_AGE
 
     def _list_archives(self, original_id: str = "") -> list[object]:
         snapshots = json.loads(self._run("snapshots", "--json", "--no-lock", self._host, f"--tag={DATA_TAG}")) or []

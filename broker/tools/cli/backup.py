@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 
 from odradek.broker.background.backup.archive import ArchiveReader
 from odradek.broker.background.backup.errors import BackupError
-from odradek.broker.tools.backup.comparison import describe_damage, find_objection
+from odradek.broker.tools.backup.comparison import describe_damage, find_reason_to_keep
 from odradek.broker.tools.backup.destination import Destination, choose_destination
 from odradek.broker.tools.backup.download import BackupClient, verify_archive
 from odradek.broker.tools.backup.restic import ResticDestination
@@ -49,7 +49,7 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument("file", metavar="FILE", help=f"the archive, or - for standard {stream}")
     if action == "create":
         parser.add_argument(
-            "--restic",
+            "--restic-host",
             metavar="HOST",
             help="treat FILE as the directory from `odradek init --restic`, and store snapshots for this host name",
         )
@@ -72,8 +72,8 @@ def _create(options: argparse.Namespace) -> None:
     with load_http_config(options) as (url, config):
         client = BackupClient(url, config)
         try:
-            path = options.file
-            _back_up(client, ResticDestination(path, options.restic) if options.restic else choose_destination(path))
+            path, host = options.file, options.restic_host
+            _back_up(client, ResticDestination(path, host) if host else choose_destination(path))
         except KeyboardInterrupt:
             client.report({"failure": "the command was stopped, or has timed out"})
             raise
@@ -88,15 +88,15 @@ def _create(options: argparse.Namespace) -> None:
 def _back_up(client: BackupClient, destination: Destination) -> None:
     """Store a backup, and raise BackupError afterwards if it is damaged or has not replaced the previous one."""
     with destination.open_output() as output:
-        reader = client.download(output, ProgressBar)
-        objection = find_objection(reader, destination, ProgressBar)
-        remark = destination.commit(replaces_previous=not objection)
+        reader = client.download(destination, output, ProgressBar)
+        reason_to_keep = find_reason_to_keep(reader, destination, ProgressBar)
+        other_backups = destination.commit(replaces_previous=not reason_to_keep)
     messages = sys.stderr if destination.path in ("-", "/dev/stdout") else sys.stdout
     print(f"created a {_summarize(reader)}", *_list_caveats(reader), sep="\n", file=messages, flush=True)
-    if (damage := describe_damage(reader)) or objection:
-        raise BackupError(" ".join(filter(None, (damage, objection, remark, damage and REPAIR_ADVICE))))
-    if remark:
-        print(remark, file=messages)
+    if (damage := describe_damage(reader)) or reason_to_keep:
+        raise BackupError(" ".join(filter(None, (damage, reason_to_keep, other_backups, damage and REPAIR_ADVICE))))
+    if other_backups:
+        print(other_backups, file=messages)
     result = {"timeMs": reader.manifest.time_ms, "maxLogBytes": destination.estimate_max_log_bytes(reader)}
     if not client.report(result):
         print("warning: the backup is complete, but the broker has not recorded its time", file=messages)
@@ -174,12 +174,10 @@ def _restore(options: argparse.Namespace) -> None:
         path for path in options.to.split(",") if os.path.isdir(path) and os.stat(path).st_uid != os.geteuid()
     ]:
         lines.append(f"warning: {foreign[0]} belongs to another user, who needs `chown -R` to use the restored files")
-    metadata_dir = f", metadata.log.dir={options.metadata_log_dir}" if options.metadata_log_dir else ""
     lines += [
         "",
         "To test the copy, serve it on other ports. To replace the original broker with it:",
-        f"1. Start the broker with its usual config, log.dirs={options.to}{metadata_dir} and "
-        f"node.id={reader.manifest.node_id}.",
+        f"1. Start the broker with the restored files, its usual config and node.id={reader.manifest.node_id}.",
         "2. Restart all clients, in any order. Groups continue from their committed offsets in the backup.",
         "3. Reset any offsets that applications store elsewhere. Records after the backup are lost, and their offsets "
         "will be reused.",

@@ -17,6 +17,7 @@ from odradek.broker.tools.repair.plan import Change, RepairError, replay_journal
 from odradek.broker.tools.repair.repairer import LogDirRepairer, lock_log_dirs
 from odradek.broker.tools.verify.verifier import LogDirVerifier, VerificationError, VerificationReport
 from odradek.storage.errors import StorageError
+from odradek.storage.segment.names import META_PROPERTIES
 
 DESCRIPTION = (
     "Repair the log directories of a stopped broker. Every intact batch keeps its offset, lost offsets are listed and "
@@ -48,6 +49,11 @@ def run(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     fs, config = SizeLimitedFileSystem(), load_optional_config(options.config)
     paths = list(dict.fromkeys(map(os.path.abspath, options.directories)))
+
+    for file in (os.path.join(path, META_PROPERTIES) for path in paths if options.execute and not os.geteuid()):
+        if os.path.exists(file) and (owner := os.stat(file).st_uid):  # the broker could not open the new files
+            message = f"{file} belongs to user {owner}; run the repair as that user, for example with `sudo -u`"
+            raise CommandError(message, status=EXIT_CANNOT_REPAIR)
 
     def verify(topics: Sequence[str]) -> tuple[LogDirVerifier, VerificationReport]:
         # `force`, because this process holds the locks.

@@ -171,7 +171,7 @@ class Installation:
         # Our own certificate also covers the loopback address, so backups depend on neither DNS nor a firewall.
         address = self.http_address if self.certificate.authority is None else f"127.0.0.1:{self.http_port}"
         destination = (
-            f"{self.directory} --restic {self.hosts[0]}" if self.repository else f"{self.backup_dir}/odradek.tar"
+            f"{self.directory} --restic-host {self.hosts[0]}" if self.repository else f"{self.backup_dir}/odradek.tar"
         )
         return {
             name: template.format(

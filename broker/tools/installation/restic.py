@@ -30,7 +30,11 @@ class ResticRepository:
                 return f"--restic requires the program {program}; install it with your package manager"
         with suppress(UnicodeError):
             if self.password_file.is_file() and self.password_file.read_text().strip():
-                return "" if self._accepts_password() else f"{self.password_file} lacks the repository's password"
+                return (
+                    ""
+                    if self._accepts_password()
+                    else f"{self.password_file} does not contain the repository's password"
+                )
         return f"{self.password_file} must be a text file with the repository's password"
 
     def install(self, installation: Path) -> None:

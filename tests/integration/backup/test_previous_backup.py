@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
@@ -11,11 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.backup.test_restore import edit_manifest, read_members
+from odradek.broker.background.backup.archive import MANIFEST
+from odradek.broker.tools.backup.destination import SPACE_FACTOR
+from tests.integration.backup.test_restore import forge, read_members
 from tests.support.brokers import log_dirs, tiered
 from tests.support.brokers.process import BrokerFactory, BrokerProcess
 from tests.support.clients import cli
-from tests.support.clients.backups import back_up, restore, try_backup
+from tests.support.clients.backups import BALLAST, back_up, fill_ballast, restore, try_backup
 from tests.support.clients.offsets import commit
 from tests.support.clients.transactional_producer import RawProducer
 from tests.support.faults import mounts
@@ -107,8 +110,23 @@ def test_damage_is_reported_until_a_repair(broker: BrokerProcess, copy: BrokerPr
     broker.stop()
     cli.run_unchecked("repair", "--execute", str(broker.data_directory))
     broker.start()
-    assert str(new_path) in back_up(broker, path)
-    assert path.read_bytes() != intact and check_backups(broker)[0] == "ok"
+    before_repair = Path(f"{path}.before-repair")
+    for _ in range(2):
+        assert str(before_repair) in back_up(broker, path)
+    assert set(path.parent.iterdir()) == {path, before_repair} and before_repair.read_bytes() == intact
+    assert check_backups(broker)[0] == "ok"
+
+
+@pytest.mark.external
+def test_root_does_not_repair_the_files_of_another_user(broker: BrokerProcess) -> None:
+    if os.geteuid():
+        skip_or_fail("only root can change the owner of a file")
+    overwrite(start_with_sealed_segment(broker), 8192)
+    broker.stop()
+    os.chown(broker.data_directory / "meta.properties", 12345, -1)
+    before = log_dirs.snapshot_tree(broker.data_directory)
+    assert "sudo -u" in cli.run_unchecked("repair", "--execute", str(broker.data_directory)).err
+    assert log_dirs.snapshot_tree(broker.data_directory) == before
 
 
 def test_known_damage_does_not_end_the_backups(broker: BrokerProcess, path: Path) -> None:
@@ -136,6 +154,24 @@ def test_unreadable_bytes_are_damage(
     restore(path, copy)
     copy.start()
     assert list_offsets(copy) == [offset for offset in range(BATCH_COUNT + 1) if offset not in lost]
+
+
+@pytest.mark.parametrize("batch_count", [0, 10])
+def test_segment_that_was_shortened_while_the_broker_was_down_is_damage(
+    broker: BrokerProcess, path: Path, batch_count: int
+) -> None:
+    segment = start_with_sealed_segment(broker)
+    back_up(broker, path)
+    intact = path.read_bytes()
+    broker.stop()
+    os.truncate(segment, batch_count * BATCH_BYTES)
+    broker.start()
+    assert f"t-0 at offsets {batch_count}-{BATCH_COUNT - 1}" in fail_backup(broker, path)
+    assert path.read_bytes() == intact
+    broker.stop()
+    cli.run("repair", "--execute", str(broker.data_directory))
+    broker.start()
+    back_up(broker, path)
 
 
 def test_damaged_end_of_a_log_is_not_mistaken_for_a_torn_write(
@@ -201,7 +237,7 @@ def test_earlier_state_is_stored_beside_the_backup(
     append(5)  # neither higher offsets, nor other backups, nor a restart make the old copy look current
     back_up(broker, tmp_path / "other.tar")
     for _ in range(2):
-        assert "older than the previous backup" in fail_backup(broker, path)
+        assert "before the previous backup" in fail_backup(broker, path)
         broker.restart()
     level, detail = check_backups(broker)
     assert level == "warning" and "mounted" in detail and path.read_bytes() == good
@@ -236,7 +272,7 @@ def test_backups_continue_after_restoring_an_older_one(broker: BrokerProcess, tm
     shutil.rmtree(broker.data_directory)
     (tmp_path / "replaced").rename(broker.data_directory)
     broker.start()
-    assert "older than the previous backup" in fail_backup(broker, path)
+    assert "before the previous backup" in fail_backup(broker, path)
 
 
 def test_backups_continue_after_the_metadata_is_reconstructed(broker: BrokerProcess, path: Path) -> None:
@@ -255,11 +291,10 @@ def test_backups_continue_after_the_metadata_is_reconstructed(broker: BrokerProc
 def test_backup_of_the_previous_release_is_restored_and_replaced(
     broker: BrokerProcess, copy: BrokerProcess, path: Path
 ) -> None:
-    broker.start()
+    start_with_sealed_segment(broker)
     back_up(broker, path)
     members = read_members(path.read_bytes())
-    new_fields = members["manifest.jsonl"].partition(b', "history"')
-    path.write_bytes(edit_manifest(new_fields[1] + new_fields[2], b"}\n")(members))
+    path.write_bytes(forge(members | {MANIFEST: re.sub(rb', "(history|is_contiguous)".*', b"}", members[MANIFEST])}))
     assert cli.run_json("backup", "verify", str(path))["history"] == {}
     restore(path, copy)
     back_up(broker, path)
@@ -284,3 +319,18 @@ def test_status_warns_before_backups_stop_fitting(
                     client.append("t", batches.of_size(1_000_000))
         assert "the backup needs" in result.stderr and "the backup needs" in check_backups(broker)[1]
         assert levels[-1] == "warning" and set(levels[:-4]) == {"ok"}, levels
+
+
+@pytest.mark.external
+def test_damaged_backups_continue_with_space_for_two_archives(broker: BrokerProcess, tmp_path: Path) -> None:
+    if reason := mounts.unavailable_reason():
+        skip_or_fail(reason)
+    segment = start_with_sealed_segment(broker)
+    with mounts.mounted(tmp_path / "disk") as disk, broker.connect() as client:
+        client.create_topic(BALLAST)
+        fill_ballast(client)
+        back_up(broker, path := disk.path / "odradek.tar")
+        overwrite(segment, 8192)
+        for _ in range(2):
+            assert "t-0 at offsets 8-12" in fail_backup(broker, path)
+            assert shutil.disk_usage(disk.path).free < SPACE_FACTOR * path.stat().st_size

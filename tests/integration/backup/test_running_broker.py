@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.web.backup import CHUNK_TIMEOUT_S
 from tests.support.brokers import log_dirs, lost_broker, tiered
 from tests.support.brokers.process import BrokerFactory, BrokerProcess
 from tests.support.clients import cli
@@ -33,6 +34,7 @@ EAGER_MAINTENANCE = {
     "log.segment.delete.delay.ms": "0",
     "log.retention.ms": "-1",  # the records have timestamps in the past
 }
+STALL_MARKS = (pytest.mark.full, pytest.mark.timeout(CHUNK_TIMEOUT_S + 300))
 
 
 def start_with_ballast(broker: BrokerProcess) -> RawClient:
@@ -92,7 +94,7 @@ def test_files_of_the_cut_outlast_all_maintenance(broker_factory: BrokerFactory,
         assert {topic: client.fetch_all(topic) for topic in expected} == expected
 
 
-@pytest.mark.parametrize("ending", ["disconnect", "shutdown", "crash", pytest.param("stall", marks=pytest.mark.full)])
+@pytest.mark.parametrize("ending", ["disconnect", "shutdown", "crash", pytest.param("stall", marks=STALL_MARKS)])
 def test_unfinished_backup_leaves_no_files(broker_factory: BrokerFactory, tmp_path: Path, ending: str) -> None:
     broker, path = broker_factory(EAGER_MAINTENANCE, start=False), tmp_path / "backup.tar"
     with start_with_ballast(broker) as client, pause_backup(broker) as backup:
@@ -102,7 +104,7 @@ def test_unfinished_backup_leaves_no_files(broker_factory: BrokerFactory, tmp_pa
         elif ending != "stall":
             assert broker.stop() == 0 if ending == "shutdown" else broker.kill() is None
             broker.start()
-        eventually(lambda: not list(broker.data_directory.glob("__backup*")), timeout_s=90)
+        eventually(lambda: not list(broker.data_directory.glob("__backup*")), timeout_s=CHUNK_TIMEOUT_S + 30)
         if ending != "disconnect":
             assert "incomplete" in backup.finish(path, status=1)
             assert "incomplete" in cli.run_expecting_error("backup", "verify", str(path))

@@ -75,7 +75,7 @@ def test_backup_of_a_container(tmp_path: Path) -> None:
         docker exec copy odradek consume orders --exit-at-end"""
     with run_podman() as podman:
         assert podman.run("bash", "-ec", script).stdout == "order-1\n"
-    assert (tmp_path / "backup.tar").stat().st_mode & 0o777 == 0o600
+    assert [path.stat().st_mode & 0o777 for path in tmp_path.glob("backup-*.tar")] == [0o600]
 
 
 @pytest.mark.image

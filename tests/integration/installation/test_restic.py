@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brok
 
 SERVE = "odradek serve site/server.properties"
 LOGIN = "--command-config site/admin.properties"
-BACK_UP = f"odradek backup create site --restic 127.0.0.1 {LOGIN}"
+BACK_UP = f"odradek backup create site --restic-host 127.0.0.1 {LOGIN}"
 INIT = ("init", "site", "--host", "localhost", "--user", str(os.geteuid()))
 OPTIONS = ("--restic", "repository", "--restic-password-file", "password")
 INTERRUPTED_BACKUP = """import os, sys
@@ -58,7 +58,7 @@ def test_init_reports_faults_before_it_creates_anything(monkeypatch: pytest.Monk
     assert "outside" in cli.run_expecting_error(*INIT, *OPTIONS, "--restic", "site/repository")
     assert "expected sftp:" in cli.run_expecting_error(*INIT, *OPTIONS, "--restic", "sftp:$(id):path")
     subprocess.run(["restic", "init", "-qr", "repository"], env=os.environ | {"RESTIC_PASSWORD": "other"}, check=True)
-    assert "lacks the repository's password" in cli.run_expecting_error(*INIT, *OPTIONS)
+    assert "repository's password" in cli.run_expecting_error(*INIT, *OPTIONS)
     monkeypatch.setenv("PATH", "/nonexistent")
     assert "requires the program restic" in cli.run_expecting_error(*INIT, *OPTIONS)
     assert not Path("site").exists()
@@ -70,12 +70,12 @@ def test_a_repeated_init_updates_the_backup_units_and_keeps_the_repository() -> 
     current = unit.read_text()
     unit.write_text("from version 0.4.0")
     assert "Updated" in cli.run(*INIT) and unit.read_text() == current
-    assert "Updated" in cli.run(*INIT, *OPTIONS) and "--restic localhost" in unit.read_text()
+    assert "Updated" in cli.run(*INIT, *OPTIONS) and "--restic-host localhost" in unit.read_text()
     script.write_text(edited := script.read_text() + "# edited\n")
     assert "Updated" not in cli.run(*INIT, *OPTIONS)
     for options in ((), (*OPTIONS, "--restic", "another")):
         assert str(script) in cli.run_expecting_error(*INIT, *options)
-    assert script.read_text() == edited and "--restic localhost" in unit.read_text()
+    assert script.read_text() == edited and "--restic-host localhost" in unit.read_text()
 
 
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
@@ -104,6 +104,17 @@ def test_a_silent_repository_fails_the_backup(monkeypatch: pytest.MonkeyPatch) -
             pass
 
 
+def test_the_lock_of_another_user_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    cli.run(*INIT, *OPTIONS)
+    restic("init")
+    with subprocess.Popen(["site/restic/run", "backup", "--stdin"], stdin=subprocess.PIPE) as process:
+        [lock] = eventually(lambda: [name for name in os.listdir("repository/locks") if len(name) == 64], timeout_s=60)
+        process.kill()  # to another user, restic 0.14 makes a running process look like this one
+    monkeypatch.setattr(os, "getuid", lambda: os.geteuid() + 1)
+    with ResticDestination("site", "localhost").open_output():
+        assert lock in os.listdir("repository/locks")
+
+
 def test_a_week_is_kept_and_a_worse_backup_expires_nothing(tmp_path: Path) -> None:
     terminal = Terminal(tmp_path)
     init = f"odradek init site --host 127.0.0.1 {terminal.port_options} --user {os.geteuid()} {' '.join(OPTIONS)}"
@@ -119,13 +130,17 @@ def test_a_week_is_kept_and_a_worse_backup_expires_nothing(tmp_path: Path) -> No
             restic(
                 "backup", f"--time={time}", f"--host={host}", f"--tag={tag}", str(tmp_path / "site"), "--exclude=data"
             )
+        for days in range(10, 17):
+            time = f"--time={datetime.now() - timedelta(days=days):%F %T}"
+            options = f"'{time}' --host=127.0.0.1 --tag=odradek-data --stdin --stdin-filename=odradek.tar"
+            terminal.run(f"echo archive | site/restic/run backup {options}")
         # A killed restic leaves a lock, which would prevent `forget`.
         with subprocess.Popen(["site/restic/run", "backup", "--stdin"], stdin=subprocess.PIPE) as process:
             eventually(lambda: [name for name in os.listdir("repository/locks") if len(name) == 64], timeout_s=60)
             process.kill()
         terminal.run(BACK_UP)
         others = {"127.0.0.1 other": 1, "other odradek-new": 2}
-        assert count_snapshots() == (kept := {"127.0.0.1 odradek-data": 2, "127.0.0.1 odradek-config": 8, **others})
+        assert count_snapshots() == (kept := {"127.0.0.1 odradek-data": 8, "127.0.0.1 odradek-config": 8, **others})
 
         # A previous archive that cannot be downloaded may still be the better one.
         script = Path("site/restic/run")
@@ -144,4 +159,4 @@ def test_a_week_is_kept_and_a_worse_backup_expires_nothing(tmp_path: Path) -> No
         assert "cluster id" in error and count_snapshots() == {**kept, "127.0.0.1 odradek-new": 1}
         restic(*error.split("`")[1].split()[2:])
         terminal.run(BACK_UP)
-        assert count_snapshots()["127.0.0.1 odradek-kept"] == 10
+        assert count_snapshots()["127.0.0.1 odradek-kept"] == 16

@@ -161,8 +161,8 @@ def test_marker_is_damage_exactly_if_it_cannot_be_replayed(scan, tmp_path):
     assert scan(emptied_by_compaction) == ([emptied_by_compaction], [])
 
 
-def check_stream(segments, end_offset, chunk_bytes):
-    checker = StreamChecker(end_offset)
+def check_stream(segments, end_offset, chunk_bytes, *, is_contiguous=False):
+    checker = StreamChecker(end_offset, is_contiguous=is_contiguous)
     for base_offset, content in segments.items():
         checker.begin_segment(base_offset, len(content))
         for start in range(0, len(content), chunk_bytes):
@@ -189,3 +189,10 @@ def test_a_stream_reports_each_changed_byte_with_its_batch(chunk_bytes):
 
 def test_a_stream_reports_a_segment_that_overlaps_the_next_one():
     assert check_stream({0: batch(6), 4: batch(4)}, 10, 100) == [range(4, 8)]
+
+
+@pytest.mark.parametrize("chunk_bytes", [7, 10_000])
+def test_a_stream_reports_zeros_and_gaps_only_if_records_are_lost(chunk_bytes):
+    assert check_stream({0: batch(0) + bytes(500), 2: batch(2)}, 4, chunk_bytes, is_contiguous=True) == []
+    assert check_stream({0: batch(0) + bytes(500), 4: batch(4)}, 6, chunk_bytes) == [range(2, 4)]
+    assert check_stream({0: batch(0), 4: batch(4)}, 6, chunk_bytes, is_contiguous=True) == [range(2, 4)]
