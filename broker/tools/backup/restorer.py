@@ -56,8 +56,11 @@ RETENTION_WARNING_MS = 3_600_000
 PARTITION_OVERHEAD_BYTES = 32 * 1024
 LOADING_BYTES = 20 * 1024 * 1024
 """The two indexes of the open log have their maximum size, and not every file system has sparse files."""
-MEMBER_RECORD_TYPES = frozenset({5, 7, 8, 10, 13, 14, 19, 21, 22})
-"""The metadata, target assignment and current assignment of a member of a consumer, share or streams group."""
+MEMBER_RECORD_TYPES = frozenset({5, 7, 8, 10, 13, 14, 16, 19, 21, 22})
+"""The metadata, target assignment and current assignment of a member of a consumer, share or streams group.
+
+Type 16 is a resolved regular expression. If it remained, its next subscriber would not cause a new assignment.
+"""
 
 
 class BackupRestore:

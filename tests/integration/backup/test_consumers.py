@@ -16,7 +16,7 @@ from aiokafka.errors import KafkaConnectionError
 from confluent_kafka import TopicPartition
 
 from odradek.broker.metadata.backup_state import mark_rollback
-from odradek.broker.tools.restore import restorer
+from odradek.broker.tools.backup import restorer
 from tests.support.brokers.process import BrokerFactory, BrokerProcess
 from tests.support.clients.backups import back_up, restore
 from tests.support.clients.client_host import ClientHost
@@ -122,6 +122,7 @@ VARIANTS = {
     "librdkafka": {},
     "librdkafka cooperative": {"partition_assignment_strategy": "cooperative-sticky"},
     "librdkafka KIP-848": {"group_protocol": "consumer"},
+    "librdkafka KIP-848 regex": {"group_protocol": "consumer"},
     "librdkafka assigned": {},
     "kafka-python": {},
     "aiokafka": {},
@@ -155,7 +156,7 @@ class Application:
             if "assigned" in self.group:
                 consumer.native.assign([TopicPartition("t", 0)])
             else:
-                consumer.subscribe("t")
+                consumer.subscribe("^t$" if "regex" in self.group else "t")
             while not self.should_stop.wait(0.001):
                 with suppress(Exception):
                     self.values.update(record.value.decode() for record in consumer.poll())
