@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
 from odradek.protocol.records.batch import (
@@ -41,9 +41,13 @@ from odradek.protocol.records.control import parse_marker
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch, RecordsError
 from odradek.protocol.records.varint import encode_varint, read_varint, read_varlong
+from odradek.protocol.records.view import read_int32, read_int64
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, MIN_LEGACY_SIZE, BatchView, LogFile
 from odradek.storage.segment.names import MAX_OFFSET
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 WINDOW_BYTES: Final = 1 << 20  # a window larger than the CPU caches gains nothing
 MAX_EPOCH: Final = (1 << 31) - 1
@@ -59,6 +63,7 @@ _MARKER_BYTES: Final = 78
 _MAX_MARKER_ATTEMPTS: Final = 100
 _SEARCH_BYTES: Final = 1 << 14
 _MAX_END_CANDIDATES: Final = 16
+_SMALL_BATCH_BYTES: Final = 2048
 _MAX_STREAM_RANGES: Final = 1000  # the last range includes all later ones
 _MAX_EMBEDDED_BYTES: Final = 16 << 20  # a longer run of batches is not taken for a record value
 _CANDIDATE_COST: Final = 256  # the budget charged for each header that a search examines, in bytes
@@ -260,7 +265,7 @@ class StreamChecker:
     def update(self, chunk: bytes) -> None:
         """Check the next bytes of the segment."""
         self._unread_bytes -= len(chunk)
-        data = self._buffer + chunk
+        data = self._buffer + chunk if self._buffer else chunk
         start = self._continue_batch(data, 0)
         while start < len(data) and (start + HEADER_SIZE <= len(data) or not self._unread_bytes):
             batch = self._parse_header(data, start)
@@ -270,7 +275,7 @@ class StreamChecker:
                 start = self._continue_batch(data, start + checked_start)
             elif batch is not None and batch.has_valid_crc():
                 self._advance(batch.base_offset, batch.last_offset + 1)
-                start += batch.size
+                start = self._skip_small_batches(data, start + batch.size)
             else:
                 match = _V2_PATTERN.search(data, start + 1 + MAGIC_OFFSET)
                 end = max(start + 1, len(data) - HEADER_SIZE) if match is None else match.start() - MAGIC_OFFSET
@@ -285,6 +290,23 @@ class StreamChecker:
         """Return the ranges of offsets that have damage, in ascending order."""
         self._advance(self._end_offset, self._end_offset)
         return self._ranges
+
+    def _skip_small_batches(self, data: bytes, start: i64) -> int:
+        """Fast path: return the position after the intact v2 batches that continue the offsets, without a BatchView."""
+        size: i64 = len(data)
+        while start + _SMALL_BATCH_BYTES <= size and data[start + MAGIC_OFFSET] == MAGIC_V2:
+            length, count = LOG_OVERHEAD + read_int32(data, start + 8), int(read_int32(data, start + 23)) + 1
+            if not (
+                HEADER_SIZE <= length <= _SMALL_BATCH_BYTES
+                and int(read_int64(data, start)) == self._next_offset
+                and 0 < count <= self._end_offset - self._next_offset
+                and crc32c(data[start + CRC_DATA_START : start + length])
+                == int(read_int32(data, start + CRC_OFFSET) & 0xFFFFFFFF)
+            ):
+                break
+            self._next_offset += count
+            start += length
+        return start
 
     def _parse_header(self, data: bytes, start: int) -> BatchView | None:
         try:

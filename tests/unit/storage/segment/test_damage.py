@@ -181,7 +181,8 @@ def test_a_stream_reports_each_changed_byte_with_its_batch(chunk_bytes):
             continue
         content = bytearray(b"".join(log))
         content[position] ^= 0x40
-        ranges = check_stream({0: legacy, 2: content, 8: batch(8)}, 10, chunk_bytes)
+        content += batch(8, bytes(3000))  # the fast path needs some bytes after a batch
+        ranges = check_stream({0: legacy, 2: content, 10: batch(10)}, 12, chunk_bytes)
         expected = range(2 + 2 * index, 4 + 2 * index)
         is_length = 8 <= field < 12
         assert ranges == [expected] or (is_length and ranges[0].start == expected.start), position
