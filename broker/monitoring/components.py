@@ -246,10 +246,10 @@ class MonitoredComponents:
     @property
     def backup_state(self) -> BackupState | None:
         """Includes a failure that no client has reported. None in a cluster and during startup."""
-        if (coordinators := self.get_coordinators()) is None or self.backups is None:
+        if (coordinators := self.get_coordinators()) is None or self.is_clustered:
             return None
         state = get_backup_state(coordinators.image)
-        return state._replace(failure=state.failure or self.backups.failure)
+        return state if state.failure or self.backups is None else state._replace(failure=self.backups.failure)
 
     @property
     def is_large(self) -> bool:
