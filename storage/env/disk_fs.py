@@ -37,10 +37,7 @@ def _route(name: str, *, is_read: bool = False, before: Callable[[IoQueue, str],
 
     def routed(self: DiskFileSystem, path: str, *args: Any, **kwargs: Any) -> Any:
         disk = self.disk_for(path)
-
-        def method(*args: Any, **kwargs: Any) -> Any:  # a backup may have begun while the operation was queued
-            return getattr((is_unlink and disk.held_files) or self.posix, name)(*args, **kwargs)
-
+        method = partial(_unlink, self.posix, disk) if is_unlink else getattr(self.posix, name)
         if (queue := disk.queue) is None:
             return disk.run_with_emergency_space(partial(method, path, *args, **kwargs), path)
 
@@ -204,6 +201,10 @@ class DiskFileSystem:
     sync_dir = _route("sync_dir", before=IoQueue.ensure_renamed)
     unlink = _route("unlink", before=IoQueue.cancel_creation)
     _write_file = _route("write_file")
+
+
+def _unlink(posix: PosixFileSystem, disk: Disk, path: str) -> None:
+    (disk.held_files or posix).unlink(path)  # a backup may have begun while the operation was queued
 
 
 def _open(disk: Disk, open_file: Callable[[], PosixFile], path: str) -> PosixFile:

@@ -264,7 +264,7 @@ def _describe_next_steps(installation: Installation, *, is_new: bool) -> list[st
         f"Console:         https://{installation.http_address}, as admin with the password in admin.properties",
         f"Prometheus:      {directory}/prometheus/prometheus.yml",
         f"Daily backup:    {backup}",
-        *([] if installation.repository else _describe_backup_limit(installation)),
+        *_describe_backup_limit(installation),
         "",
         advice,
     ]
@@ -273,6 +273,8 @@ def _describe_next_steps(installation: Installation, *, is_new: bool) -> list[st
 def _describe_backup_limit(installation: Installation) -> Iterator[str]:
     from odradek.broker.tools.backup.destination import estimate_max_log_bytes
 
+    if installation.repository:
+        return
     with suppress(OSError):  # `_check_installation` reports a missing directory
         if max_bytes := estimate_max_log_bytes(str(installation.backup_dir), [str(installation.directory / "data")]):
             yield f"{'':<17}The free space allows backups until the logs reach {format_bytes(max_bytes)}."

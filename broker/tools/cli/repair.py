@@ -49,11 +49,8 @@ def run(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     fs, config = SizeLimitedFileSystem(), load_optional_config(options.config)
     paths = list(dict.fromkeys(map(os.path.abspath, options.directories)))
-
-    for file in (os.path.join(path, META_PROPERTIES) for path in paths if options.execute and not os.geteuid()):
-        if os.path.exists(file) and (owner := os.stat(file).st_uid):  # the broker could not open the new files
-            message = f"{file} belongs to user {owner}; run the repair as that user, for example with `sudo -u`"
-            raise CommandError(message, status=EXIT_CANNOT_REPAIR)
+    if options.execute and os.geteuid() == 0:
+        _ensure_owned_by_root(paths)
 
     def verify(topics: Sequence[str]) -> tuple[LogDirVerifier, VerificationReport]:
         # `force`, because this process holds the locks.
@@ -86,6 +83,15 @@ def run(arguments: Sequence[str]) -> int:
     except (OSError, StorageError) as error:
         raise CommandError(f"{error}; fix the cause and run the repair again", status=EXIT_CANNOT_REPAIR) from error
     return print_summary(changes, is_executed=options.execute, as_json=options.json)
+
+
+def _ensure_owned_by_root(paths: Sequence[str]) -> None:
+    """Raise CommandError for another user's log directory. That user's broker could not open root's new files."""
+    for path in paths:
+        file = os.path.join(path, META_PROPERTIES)
+        if os.path.exists(file) and (owner := os.stat(file).st_uid) != 0:
+            message = f"{file} belongs to user {owner}; run the repair as that user, for example with `sudo -u`"
+            raise CommandError(message, status=EXIT_CANNOT_REPAIR)
 
 
 def print_summary(changes: Sequence[Change], *, is_executed: bool, as_json: bool) -> int:
