@@ -25,7 +25,7 @@ from odradek.config.validation import check_consistency, check_cordoned_log_dirs
 from odradek.config.views import NetworkConfig
 
 INIT_HEADER = "# Created by: odradek init "
-"""The beginning of an installation's config file. Unlike a key, version 0.4.0 both writes and accepts it."""
+"""Identifies the config file of an installation. Version 0.4.0 writes this comment too, but would reject a new key."""
 
 _BUILT_IN_ORIGIN = "built-in default"
 BUILT_IN_DEFAULTS: ConfigLayer = {

@@ -1,4 +1,8 @@
-"""What a single node knows about its backups. It is in the metadata, so it survives a restart and follows the data."""
+"""The backup state of a single node.
+
+It is stored as config records in the metadata log. It therefore persists across restarts, and a copy of the log
+directories contains the state at the time of that copy.
+"""
 
 import json
 from typing import NamedTuple
@@ -17,9 +21,9 @@ class BackupState(NamedTuple):
         last_backup_ms: The time of the cut of the last successful backup.
         failure: Why the latest backup has failed, according to its client, or an empty string.
         max_log_bytes: The total size of the logs up to which the last destination has space, or 0 if it is unknown.
-        history: How many backups each broker process has begun, by a random id, oldest first. Log directories that lack
-            a backup's last entry were copied or rolled back before that backup.
-        restored_ms: When a command has restored or reconstructed the metadata, which is a deliberate rollback.
+        history: A version vector: the number of backups that each broker process has started, by a random process id,
+            oldest first. Log directories whose count is lower than a backup's were copied before that backup.
+        restored_ms: The time of the last restore or metadata reconstruction.
     """
 
     last_backup_ms: int = 0

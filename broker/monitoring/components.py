@@ -245,7 +245,7 @@ class MonitoredComponents:
 
     @property
     def backup_state(self) -> BackupState | None:
-        """Includes a failure that no client has reported. None in a cluster and during startup."""
+        """The stored state, or None in a cluster and during startup. `failure` falls back to the broker's own error."""
         if (coordinators := self.get_coordinators()) is None or self.is_clustered:
             return None
         state = get_backup_state(coordinators.image)

@@ -53,7 +53,7 @@ class Manifest(NamedTuple):
     restored_ms: int
 
     def descends_from(self, other: Manifest) -> bool:
-        """Return whether the log directories of this backup have been in the state of the other one."""
+        """Return whether the other backup is an ancestor: it has the same cluster id, and is in this one's history."""
         last_entry = list(other.history.items())[-1:]
         is_known = all(self.history.get(process_id, 0) >= count for process_id, count in last_entry)
         return self.cluster_id == other.cluster_id and is_known
@@ -89,7 +89,7 @@ class PartitionEntry(NamedTuple):
 
 
 class Damage(NamedTuple):
-    """Unreadable records. `offsets` is empty if only the broker knows of them, as for a segment that is too short."""
+    """Damaged records. `offsets` is empty if the broker reports damage that the archive does not show."""
 
     tp: TopicPartition
     offsets: range

@@ -72,7 +72,7 @@ class BackupManager:
                 logger.warning("backup failed reason=%s", self.failure)
 
     async def _extend_history(self) -> None:
-        """Leave a trace of the backup in the log directories. A disk that cannot be written must not prevent it."""
+        """Count this backup in `BackupState.history`. The backup continues if the metadata write fails or times out."""
         self._process_id = self._process_id or self._source.rng.random_bytes(8).hex()
         with suppress(TimeoutError, MetadataError):
             async with timeout(HISTORY_TIMEOUT_S):

@@ -1,4 +1,4 @@
-"""Downloads a backup from a broker's HTTP server, and verifies it on the way."""
+"""Downloads a backup from a broker's HTTP server, and verifies it while it is streamed."""
 
 from __future__ import annotations
 
