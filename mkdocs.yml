@@ -31,7 +31,6 @@ nav:
           - how-to/dev.md
           - how-to/ci.md
           - how-to/inject-faults.md
-          - how-to/test-failover.md
           - how-to/local-copy.md
       - Develop:
           - how-to/spring.md
@@ -43,8 +42,6 @@ nav:
           - how-to/enforce-schemas.md
           - how-to/work-queue.md
           - how-to/schedule-records.md
-          - how-to/retry-with-backoff.md
-          - how-to/deadlines.md
       - Deploy:
           - how-to/production.md
           - how-to/install.md
@@ -82,10 +79,7 @@ nav:
           - how-to/troubleshooting.md
           - how-to/alerts.md
           - how-to/disk-failure.md
-          - how-to/restore.md
-          - how-to/inspect-files.md
           - how-to/recover-from-corruption.md
-          - how-to/unblock-scheduled-partition.md
   - Reference:
       - reference/compatibility.md
       - reference/kafka-tests.md

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.brokers.process import ROOT
+from tests.support.checkers.guides import code_blocks
 from tests.support.runner.pytest_subprocess import run_pytest
 from tests.support.services.postgres import find_program
 
@@ -18,7 +19,7 @@ PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("tutorial/quicks
 QUICKSTART_EXAMPLE, FIXTURE_EXAMPLE, CONFTEST_EXAMPLE, *HELPER_EXAMPLES, EMBEDDED_BROKER_EXAMPLE, SECURE_EXAMPLE = (
     re.findall(r"```python\n(.*?)```", PAGES, re.DOTALL)
 )
-FAULT_EXAMPLES = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/inject-faults.md").read_text(), re.DOTALL)
+*FAULT_EXAMPLES, FAILOVER_EXAMPLE = code_blocks("how-to/inject-faults", "python")
 (README_EXAMPLE,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
 TIMEOUT_S = 60
 
@@ -60,8 +61,7 @@ def test_examples_folder_and_helper_examples(tmp_path: Path):
 def test_failover_examples(tmp_path: Path, name: str):
     find_program("initdb")
     shutil.copytree(ROOT / "examples", tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
-    (example,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/test-failover.md").read_text(), re.DOTALL)
-    (tmp_path / "test_guide.py").write_text(example)
+    (tmp_path / "test_guide.py").write_text(FAILOVER_EXAMPLE)
     result = run_pytest(tmp_path, name)
     assert result.returncode == 0, result.stdout
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
@@ -91,7 +92,6 @@ def test_quickstart_and_upgrade(terminal: Terminal, tmp_path: Path):
         assert "\norder-1\n" in terminal.follow("tutorial/quickstart", "Produce and consume")
         terminal.run("python example.py")
     assert "payload: hello" in terminal.follow("tutorial/quickstart", "Stop the broker")
-    terminal.follow("how-to/inspect-files", "Dump a segment")
 
     shutil.rmtree(tmp_path / "data")
     terminal.save("server.properties")
@@ -130,12 +130,14 @@ def test_topics(terminal: Terminal):
 
 
 def test_guides_that_change_configs(terminal: Terminal):
-    serve, *commands = code_blocks("how-to/configure")
-    terminal.save("server.properties", code_blocks("how-to/configure", "properties")[0])
-    with terminal.serving(serve):
+    status, *commands = code_blocks("how-to/configure")
+    terminal.install_and_log_in(code_blocks("how-to/configure", "properties")[0])
+    with terminal.serving(SERVE):
+        assert "Verdict" in terminal.run(status, status=1)  # there is no backup yet
         terminal.run("odradek topics --create --topic orders --partitions 1", PRODUCE_ORDERS)
-        for page in ("durability", "quotas", "retention-and-compaction", "schedule-records"):
+        for page in ("durability", "quotas", "retention-and-compaction"):
             terminal.follow(f"how-to/{page}")
+        terminal.follow("how-to/schedule-records", "Partition by delivery time")
         terminal.follow("how-to/monitor", "Collect client metrics")
         assert "num.partitions=3 " in terminal.run(*commands)
         assert terminal.run("odradek get-offsets --topic orders --time earliest") == "orders:0:42\n"
@@ -166,15 +168,14 @@ def test_limits(terminal: Terminal):
 
 
 def test_unblock_scheduled_partition(terminal: Terminal):
-    page = "how-to/unblock-scheduled-partition"
-    terminal.save("offsets.json", *code_blocks(page, ""))
-    with terminal.serving():
+    terminal.install_and_log_in()
+    with terminal.serving(SERVE):
         terminal.run(
             "odradek topics --create --topic reminders --config delivery.mode=scheduled",
             "seq 42 | odradek produce --topic reminders --delay-ms 86400000",
             "echo next | odradek produce --topic reminders",
         )
-        assert "lastOffset: 41 " in terminal.follow(page, "Find the blocking batch", "Delete the blocking batch")
+        assert "lastOffset: 41 " in terminal.follow("how-to/schedule-records", "Unblock")
         assert terminal.run("odradek consume --topic reminders --group reminders-worker --max-messages 1") == "next\n"
 
 
@@ -197,21 +198,27 @@ def test_schemas(terminal: Terminal):
         assert code_blocks("how-to/enforce-schemas", "")[0].splitlines()[0] in error
 
 
-def test_move_and_repair(terminal: Terminal, tmp_path: Path):
+def test_move(terminal: Terminal, tmp_path: Path):
     terminal.save("moves.json", code_blocks("how-to/log-directories", "json")[0].replace(": 3,", ": 0,"))
     with terminal.serving(SERVE_TWO_DISKS):
         terminal.run(PRODUCE_ORDERS, "test -d /disk1/orders-0")
         terminal.follow("how-to/log-directories", "Move a partition")
         eventually((tmp_path / "disk2/orders-0").exists)
         terminal.follow("how-to/log-directories", "Cordon a directory")
-    with min(tmp_path.glob("disk2/orders-0/*.log")).open("r+b") as segment:
+
+
+def test_verify_and_repair(terminal: Terminal, tmp_path: Path):
+    verify, dump, dry_run, *_ = code_blocks("how-to/recover-from-corruption")
+    terminal.install_and_log_in()
+    with terminal.serving(SERVE):
+        terminal.run(PRODUCE_ORDERS)
+    assert "payload: 50" in terminal.run(dump)
+    with min(tmp_path.glob("data/orders-0/*.log")).open("r+b") as segment:
         segment.seek(62)  # the first record
         segment.write(b"damage")
-    [verify] = code_blocks("how-to/inspect-files", heading="Check for corruption")
-    dry_run, repair, _ = code_blocks("how-to/recover-from-corruption", heading="Repair the logs")
     assert "[batch-crc]" in terminal.run(verify, status=1)
     assert "offsets 0-0: wrong CRC" in terminal.run(dry_run, status=1)
-    terminal.run(repair, verify)
+    terminal.run(f"{dry_run.strip()} --execute", verify)
 
 
 def test_lost_disk(terminal: Terminal, tmp_path: Path):
@@ -226,26 +233,25 @@ def test_lost_disk(terminal: Terminal, tmp_path: Path):
         assert not terminal.follow("how-to/disk-failure", "Identify an offline directory")
 
 
-def test_tiered_storage_and_restore(terminal: Terminal):
-    tiered, restore = "how-to/tiered-storage", "how-to/restore"
-    config = code_blocks(tiered, "properties")[0].replace("s3://my-bucket", "file:///var/lib")
-    terminal.save("server.properties", config, "log.dirs=/disk1,/disk2\n")
-    write, read = code_blocks(tiered, heading="Check that it works")
+def test_tiered_storage_and_restore(terminal: Terminal, tmp_path: Path):
+    page = "how-to/tiered-storage"
+    create, show_copied = code_blocks(page, heading="Create a tiered topic")
+    [restore] = code_blocks(page, heading="Restore tiered topics")
+    _, create_users, _, start_open, _ = code_blocks("how-to/secure")
+    terminal.install_and_log_in(code_blocks(page, "properties")[0].replace("s3://my-bucket", "file:///var/lib"))
     with terminal.serving(SERVE):
-        terminal.run(write.replace("tier-test", "orders"), write)
-        terminal.follow(tiered, "Create a tiered topic")
-        assert terminal.run(read).strip() == "5000"
-        first_local_offset = "odradek get-offsets --topic orders --time earliest-local"
-        eventually(lambda: terminal.run(first_local_offset) != "orders:0:0\n", timeout_s=120)
-    assert "restored: orders-0" in terminal.follow(restore, "Rebuild a damaged")
+        terminal.run(create.replace("128MiB", "1MiB"), "seq -f '%01000.0f' 5000 | odradek produce events")
+        eventually(lambda: re.fullmatch(r"events:0:[1-9]\d+\n", terminal.run(show_copied)), timeout_s=120)
+    assert "restored: events-0" in terminal.run(f"{restore.strip()} --catalog-only")
 
-    for disk in terminal.directory.glob("disk?"):
-        shutil.rmtree(disk)
-    terminal.run(*(code.replace(SERVE, "") for code in code_blocks(restore, heading="Restore after")))
+    shutil.rmtree(tmp_path / "data")
+    terminal.run(restore)
+    with terminal.serving(start_open):
+        terminal.run("unset ODRADEK_COMMAND_CONFIG", create_users)
     with terminal.serving(SERVE):
-        terminal.follow(restore, "Skip a lost remote segment")
-        assert int(terminal.run("odradek consume --topic orders --group billing --max-messages 1")) == 4
-        terminal.follow(tiered, "Disable tiered storage")
+        terminal.follow(page, "Skip a lost remote segment")
+        assert int(terminal.run("odradek consume events --group billing --max-messages 1")) == 4
+        terminal.follow(page, "Disable tiered storage")
 
 
 def test_cluster_migration_and_backup(terminal: Terminal, postgres: Postgres):

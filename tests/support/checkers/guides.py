@@ -69,6 +69,13 @@ class Terminal:
         config = self.directory / "server.properties"
         config.write_text(config.read_text().replace("0.0.0.0", "127.0.0.1"))
 
+    def install_and_log_in(self, *settings: str) -> None:
+        """Create an installation with more settings, and run all later commands as its administrator."""
+        self.install()
+        with (self.directory / "server.properties").open("a") as config:
+            config.write(self._localize("".join(settings)))
+        self._environment["ODRADEK_COMMAND_CONFIG"] = str(self.directory / "admin.properties")
+
     def run(self, *scripts: str, status: int = 0, timeout_s: float = TIMEOUT_S) -> str:
         """Run shell code, replying `y` to questions. Return stdout, followed by stderr if `status` is not 0."""
         result = subprocess.run(
@@ -136,7 +143,7 @@ class Terminal:
             ),
             (r"(?<=install -d -m 700) -o odradek", ""),
             (r"sudo chown [^&\n]*", "true "),
-            (r"sudo (?:-u odradek )?", ""),
+            (r"sudo (?:-E )?(?:-u odradek )?", ""),
             (
                 rf"odradek (?:{clients}|cluster describe) (?!.*--bootstrap-server)",
                 r"\g<0>--bootstrap-server 127.0.0.1:9092 ",
