@@ -34,7 +34,7 @@ def describe_removal(resource_name: str, keys: Collection[str]) -> str:
     return (
         f"the cluster metadata has a dynamic value for {names}; to remove it, start this broker with --override "
         f"{IGNORED_KEYS}={names} (or use another broker of its cluster) and run "
-        f"`odradek configs --alter --entity-type brokers {entity} --delete-config {names}`"
+        f"`odradek configs alter --entity-type brokers {entity} --delete-config {names}`"
     )
 
 

@@ -98,7 +98,7 @@ class ReadOnlyTopic(PartitionError, code=ErrorCode.POLICY_VIOLATION):
     """The topic is being mirrored."""
 
     def __init__(self, topic: str) -> None:
-        super().__init__(f"Topic {topic} is a read-only mirror until it is promoted with `odradek mirrors --promote`.")
+        super().__init__(f"Topic {topic} is a read-only mirror until it is promoted with `odradek mirrors promote`.")
 
 
 class DeliveryWatermarkTimeout(PartitionError, code=ErrorCode.REQUEST_TIMED_OUT):

@@ -64,7 +64,7 @@ class RegistryClient:
         """
         response = await self._send(RestRequest("GET", "/subjects"))
         if max_bytes is not None and len(response.body) > max_bytes:
-            raise RegistryRequestError(f"the list of subjects exceeds {max_bytes} bytes; use `odradek schemas --list`")
+            raise RegistryRequestError(f"the list of subjects exceeds {max_bytes} bytes; use `odradek schemas list`")
         return [expect(subject, str) for subject in expect(parse_response(response), list)]
 
     async def list_versions(self, subject: str) -> list[int]:

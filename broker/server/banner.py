@@ -13,7 +13,7 @@ from odradek.config.views import ListenerConfig
 def format_banner(listener: ListenerConfig, console_url: str | None) -> str:
     """Return the bootstrap address, the console's URL unless it is disabled, and a command to try."""
     bootstrap = format_local_address(listener.advertised_host, listener.advertised_port)
-    command = f"{_get_program()} topics --create --topic hello --bootstrap-server {shlex.quote(bootstrap)}"
+    command = f"{_get_program()} topics create hello --bootstrap-server {shlex.quote(bootstrap)}"
     if listener.uses_tls or listener.uses_sasl:
         command += " --command-config client.properties"
     rows = {"Bootstrap server": bootstrap, "Console": console_url, "Try": command}

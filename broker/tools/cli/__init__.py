@@ -1,7 +1,7 @@
 """Entry point of the `odradek` command line.
 
 Commands are registered in `commands`. Each is a module with a `run(arguments)` function that returns the exit status.
-Modules are imported on demand, so `odradek topics --list` does not load the broker and `serve` does not load the tools.
+Modules are imported on demand, so `odradek topics list` does not load the broker and `serve` does not load the tools.
 Errors are reported as a single line on standard error.
 
 Exit status:

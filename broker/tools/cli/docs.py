@@ -16,11 +16,6 @@ from odradek.broker.tools.cli.commands import HELP_SECTIONS, Command
 from odradek.broker.tools.cli.options import CommandParser
 
 _INTRODUCTION = """\
-## Short forms
-
-An action such as `--describe` can be written as a verb, followed by a name: `odradek topics describe orders`.
-Such a name is exact, whereas `topics --delete --topic` takes a regular expression.
-
 ## Differences from Kafka's scripts
 
 Options and output follow Kafka's scripts. These are the main differences:

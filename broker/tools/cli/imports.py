@@ -18,7 +18,7 @@ CONSTRUCT_DEBUG_MODULE = "construct.debug"
 """A module of the `construct` library that `fast_import` replaces with an empty stub.
 
 `construct` always imports `construct.debug`, which imports pdb. Those imports would take 10% of the run time of
-`odradek topics --list`.
+`odradek topics list`.
 """
 
 

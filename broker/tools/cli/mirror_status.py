@@ -25,9 +25,9 @@ MAX_CAUGHT_UP_LAG_MS = 5_000
 """Under load, the partitions never all have a lag of zero at the same time."""
 _CHOICES = """
 A failed partition keeps its records. Choose how to continue:
-  Retry:                    odradek mirrors --mirror {name} --topics TOPIC --resume
-  Keep the copy as it is:   odradek mirrors --mirror {name} --topics TOPIC --promote --force
-  Discard and copy again:   odradek mirrors --mirror {name} --topics TOPIC --recopy"""
+  Retry:                    odradek mirrors resume {name} --topics TOPIC
+  Keep the copy as it is:   odradek mirrors promote {name} --topics TOPIC --force
+  Discard and copy again:   odradek mirrors recopy {name} --topics TOPIC"""
 
 
 def to_json(mirror: MirrorDescription) -> dict[str, Any]:
@@ -72,7 +72,7 @@ def format_mirror(mirror: MirrorDescription, *, is_verbose: bool) -> Iterator[st
         yield f"Gap: {where}{more}: the source deleted records before they were copied."
     yield from format_warnings(mirror)
     if any(status.warning and status.state != MirrorState.STOPPED for status in mirror.partitions):
-        yield f"To discard a copy and start again: odradek mirrors --mirror {mirror.name} --topics TOPIC --recopy"
+        yield f"To discard a copy and start again: odradek mirrors recopy {mirror.name} --topics TOPIC"
     if any(status.state == MirrorState.FAILED for status in mirror.partitions):
         yield _CHOICES.format(name=mirror.name)
 
@@ -140,7 +140,7 @@ def wait_until_caught_up(client: ClusterClient, name: str, timeout_ms: int | Non
         nonlocal polled_s, caught_up_s
         if not mirror.partitions:
             if client.config.now_s() >= creation_deadline_s:
-                raise CommandError("The mirror has no topics to wait for. See --describe.")
+                raise CommandError("The mirror has no topics to wait for. See `odradek mirrors describe`.")
             mirror.notes.append("The mirror has no topics yet, or you may not describe them.")
         behind = [status for status in mirror.partitions if not is_caught_up(status)]
         groups_synced_s, polled_s = polled_s - mirror.group_lag_ms / 1000, client.config.now_s()
@@ -173,7 +173,9 @@ def wait_until_promoted(
 
     If `topics` is None, the whole mirror is being promoted, including the topics that it finds meanwhile.
     """
-    advice = "The promotion continues." if is_forced else "The promotion continues; --resume cancels it."
+    advice = (
+        "The promotion continues." if is_forced else "The promotion continues; `odradek mirrors resume` cancels it."
+    )
     selected = frozenset(topics or ())
 
     def is_done(mirror: MirrorDescription) -> bool:
@@ -188,7 +190,7 @@ def wait_until_promoted(
         if states & {MirrorState.MIRRORING, MirrorState.PAUSED}:
             raise CommandError("The promotion was cancelled.")
         if mirror.errors and MirrorState.DRAINING in states:
-            mirror.notes.append("If the source is lost, use --promote --force. Uncopied records are then lost too.")
+            mirror.notes.append("If the source is lost, promote with --force. Uncopied records are then lost too.")
         return states == {MirrorState.STOPPED}
 
     return _wait(client, name, is_done, timeout_ms=timeout_ms, advice=advice)
@@ -237,7 +239,7 @@ def _find_missing(mirror: MirrorDescription, topics: Iterable[str]) -> set[str]:
 
 def _explain_state(status: MirrorPartitionStatus) -> str:
     reason = f": {to_printable(status.error).rstrip('.')}" if status.error else ""
-    return f"Partition {status.topic}-{status.partition} is {status.state}{reason}. See --describe."
+    return f"Partition {status.topic}-{status.partition} is {status.state}{reason}. See `odradek mirrors describe`."
 
 
 def _format_topics(partitions: Iterable[MirrorPartitionStatus]) -> list[str]:

@@ -41,7 +41,7 @@ _ACTIONS = {
     "alter": "change settings, or replace the source's client properties",
     "list": "list the mirrors",
     "describe": "show the state and lag of each topic",
-    "pause": "stop copying until --resume",
+    "pause": "stop copying until the mirror is resumed",
     "resume": "continue copying, retry failed partitions and cancel a promotion that is still waiting",
     "recopy": "discard the local records of --topics, and copy them again",
     "promote": "wait until the source is quiet and fully copied, then make the topics writable",

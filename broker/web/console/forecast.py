@@ -1,4 +1,4 @@
-"""Predicts when a log directory will be full. Pure functions for the console and `odradek log-dirs --forecast`.
+"""Predicts when a log directory will be full. Pure functions for the console and `odradek log-dirs forecast`.
 
 A log grows at its write rate until its oldest segment expires. Its size then moves evenly to the peak that retention
 allows at that rate. The forecast adds up these lines, as if all logs reached their peaks together. It assumes that

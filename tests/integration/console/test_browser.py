@@ -365,7 +365,7 @@ def test_failed_mirror_topic_is_found_and_promoted(page: Page, console: list[str
         page.locator("[data-kind=mirror_failed]").get_by_role("link", name="Mirrors").click()
         expect(page.locator("#mirror-partitions tbody th")).to_have_text(["audit.log-0"])
         command = page.locator("#mirror-failures code", has_text="--force").inner_text()
-        _, tool, _, _, *arguments = shlex.split(command)
+        _, tool, *arguments, _, _ = shlex.split(command)
         cli.run(tool, *arguments, bootstrap=broker.bootstrap)
         for topic, is_mirrored in ("orders", True), ("audit.log", False):
             page.goto(f"{url}/topics/{topic}")

@@ -1,7 +1,7 @@
 """The form that resets the offsets of a consumer group, share group or streams group.
 
 The preview is a GET request. It puts the new offsets in a hidden field, and the POST request commits exactly those,
-whatever has been produced since. The offsets are computed as for `odradek groups --reset-offsets`.
+whatever has been produced since. The offsets are computed as for `odradek groups reset-offsets`.
 """
 
 from __future__ import annotations

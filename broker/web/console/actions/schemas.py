@@ -16,7 +16,7 @@ from odradek.broker.web.server import HttpResponse
 from odradek.protocol.stored.schema_registry import SchemaDefinition
 
 _TEMPLATE = "new_schema.html"
-_READ_ONLY_REASON = "The console only reads from an external registry. Use odradek schemas --register instead."
+_READ_ONLY_REASON = "The console only reads from an external registry. Use odradek schemas register instead."
 
 
 class CompatibilityCheck(NamedTuple):

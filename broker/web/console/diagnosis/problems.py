@@ -378,7 +378,7 @@ class Problem(Enum):
     PARTITIONS_UNAVAILABLE = ProblemType(
         _ERROR,
         "PartitionsUnavailable",
-        "Run odradek topics --describe --unavailable-partitions for each reason. The leader keeps retrying.",
+        "Run odradek topics describe --unavailable-partitions for each reason. The leader keeps retrying.",
         "The leader cannot open them, so they are offline: clients can neither produce nor consume.",
     )
     CLOCK_SKEW = ProblemType(

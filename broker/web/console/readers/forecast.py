@@ -48,7 +48,7 @@ async def read_forecasts(components: MonitoredComponents) -> dict[str, DiskForec
 
 
 async def encode_forecasts(components: MonitoredComponents) -> dict[str, str]:
-    """Like `read_forecasts` for `components`, but return the JSON that `odradek log-dirs --forecast` prints."""
+    """Like `read_forecasts` for `components`, but return the JSON that `odradek log-dirs forecast` prints."""
     return {
         path: json.dumps(
             {

@@ -110,7 +110,7 @@ def test_describe_sums_partitions_and_always_shows_failures(broker):
     summary = run(broker, "--describe", describe(failed, status(topic="new", lag=-1, lag_ms=-1), status(lag=3))).out
     rows = [line.split() for line in summary.splitlines()[2:4]]
     assert rows == [["new", "1", "MIRRORING", "-", "-"], ["orders", "2", "FAILED,MIRRORING", "7", "2.5"]]
-    assert "orders-1: truncated" in summary and "--recopy" in summary
+    assert "orders-1: truncated" in summary and "mirrors recopy" in summary
     assert "orders 1 FAILED 100 104 4 2.5" in " ".join(run(broker, "--describe --verbose").out.split())
 
 
@@ -142,8 +142,8 @@ def test_promotion_waits_for_its_topics_across_a_restart(broker):
 @pytest.mark.parametrize(
     ("arguments", "description", "message"),
     [
-        ("--promote", describe(status("DRAINING")), "--resume"),
-        ("--promote", describe(state="DRAINING"), "--resume"),
+        ("--promote", describe(status("DRAINING")), "mirrors resume"),
+        ("--promote", describe(state="DRAINING"), "mirrors resume"),
         ("--promote", describe(status("DRAINING"), errors=["Cannot reach the source"]), "--force"),
         ("--promote", describe(status("MIRRORING")), "cancelled"),
         ("--promote", describe(status("FAILED")), "FAILED"),
@@ -161,7 +161,7 @@ def test_unfinished_wait_is_an_error(broker, arguments, description, message):
 def test_interrupted_promotion_explains_how_to_cancel(broker, monkeypatch):
     monkeypatch.setattr(mirror_status, "describe_mirror", Mock(side_effect=KeyboardInterrupt))
     result = run(broker, "--promote")
-    assert result.code == 130 and "--resume" in result.err
+    assert result.code == 130 and "mirrors resume" in result.err
 
 
 def test_forced_promotion_reports_the_last_known_lag(broker):
