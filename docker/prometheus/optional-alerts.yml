@@ -61,7 +61,7 @@ groups:
         annotations:
           summary: "The disk budget on {{ $labels.instance }} deleted {{ $value | humanize1024 }}B of {{ $labels.topic }} early"
           description: "The console and the broker log show the effective retention, and the groups that missed records."
-          runbook: docs/how-to/alerts.md#odradekearlydeletion
+          runbook: docs/how-to/alerts.md#optional-alerts
       - alert: OdradekSlowSync
         expr: |
           histogram_quantile(0.99, sum by (instance, dir, le) (
@@ -158,7 +158,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write dead letters"
           description: "{{ $value }} share-partitions keep retrying. They stop delivering records at their lock limit."
-          runbook: docs/how-to/alerts.md#odradekdeadlettersblocked
+          runbook: docs/how-to/alerts.md#optional-alerts
       - alert: OdradekGroupLost
         expr: |
           kafka_consumergroup_members{job="odradek"} == 0
@@ -267,7 +267,7 @@ groups:
         annotations:
           summary: "Produce requests are timing out on {{ $labels.instance }}"
           description: "Batches were appended but did not become durable within the request timeout."
-          runbook: docs/how-to/alerts.md#odradekproducetimeouts
+          runbook: docs/how-to/alerts.md#optional-alerts
       - alert: OdradekManyErrors
         expr: |
           sum by (instance, request) (rate(odradek_network_errors_total{job="odradek", request=~"produce|fetch"}[5m]))
@@ -335,7 +335,7 @@ groups:
         annotations:
           summary: "State that cannot expire early uses {{ $value | humanizePercentage }} of its budget on {{ $labels.instance }}"
           description: "At odradek.state.memory.bytes, the broker will reject new topics, groups and offsets."
-          runbook: docs/how-to/alerts.md#odradekstatenearbudget
+          runbook: docs/how-to/alerts.md#optional-alerts
       - alert: OdradekLimitNear
         expr: |
           odradek_limit_used{job="odradek", limit!~"odradek.state.memory.bytes|max.incremental.fetch.session.cache.slots"}
@@ -436,7 +436,7 @@ groups:
         annotations:
           summary: "The clocks of {{ $labels.instance }} and PostgreSQL disagree"
           description: "The broker applies no retention, and cannot join the cluster."
-          runbook: docs/how-to/alerts.md#odradekclockskew
+          runbook: docs/how-to/alerts.md#optional-alerts
       - alert: OdradekClusterShrank
         expr: odradek_cluster_live_brokers{job="odradek"} < max_over_time(odradek_cluster_live_brokers{job="odradek"}[1h])
         for: 10m
@@ -477,7 +477,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has completed no offload for {{ $value | humanizeDuration }}"
           description: "The write-ahead log grows until producers are rejected."
-          runbook: docs/how-to/alerts.md#odradekoffloadsstalled
+          runbook: docs/how-to/alerts.md#optional-alerts
       - alert: OdradekPartitionsNotOpening
         expr: odradek_cluster_partitions{job="odradek", state="opening"} > 0
         for: 5m
@@ -509,4 +509,4 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found {{ $value }} objects of unknown writers"
           description: "The database may be older than the object store."
-          runbook: docs/how-to/alerts.md#odradekunknownobjects
+          runbook: docs/how-to/alerts.md#optional-alerts

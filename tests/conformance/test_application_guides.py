@@ -75,8 +75,9 @@ def test_tutorial_finds_and_fixes_each_bug(terminal: Terminal):
 def test_reset_offsets(terminal: Terminal):
     page = "how-to/reset-offsets"
     offsets = {"Save": 2, "Replay": 0, "Skip a bad": 3, "Skip the whole": 5, "Rewind": 0, "Undo": 2}
-    with terminal.serving():
-        assert terminal.run(code_blocks(page)[0]) == "a\nb\n"
+    terminal.install_and_log_in()
+    with terminal.serving("odradek serve server.properties"):
+        terminal.run("seq 5 | odradek produce payments", "odradek consume payments --group ledger -n 2")
         for heading, offset in offsets.items():
             assert re.search(
                 rf"payments\s+0\s+{offset}\s+5\s[^\n]*\s*\Z",

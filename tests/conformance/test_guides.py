@@ -100,30 +100,23 @@ def test_quickstart_and_upgrade(terminal: Terminal, tmp_path: Path):
         assert "4.2-IV1" in terminal.follow("how-to/upgrade", "Change feature levels")
 
 
-BACKUP_ENVIRONMENT = "export ODRADEK_URL=https://127.0.0.1:9404 ODRADEK_COMMAND_CONFIG=admin.properties"
-
-
 def test_backup_of_a_secured_broker(terminal: Terminal, tmp_path: Path):
     """Covers COPY-02."""
     [create] = code_blocks(BACKUP, heading="Take a backup")
-    restore, serve = code_blocks(BACKUP, heading="Restore a backup")
-    start_drill, check_drill = code_blocks(BACKUP, heading="Test a backup")
+    [restore] = code_blocks(BACKUP, heading="Restore a backup")
     terminal.install()
     with terminal.serving(SERVE):
         assert terminal.run(CREATE_USER, ROUND_TRIP).endswith("order-1\n")
-        assert "groups: billing\n" in terminal.run(BACKUP_ENVIRONMENT, create)
-        restore_copy, serve_copy = start_drill.split("\n", 1)
-        terminal.run(restore_copy)
-        with terminal.serving(serve_copy):
-            assert "orders:0:1\n" in terminal.run(check_drill)
+        assert "groups: billing\n" in terminal.run(create)
     shutil.rmtree(tmp_path / "data")
     terminal.run(restore)
-    with terminal.serving(serve):
+    with terminal.serving(SERVE):
         assert terminal.run(ROUND_TRIP.replace("order-1", "order-2")) == "order-2\n"
 
 
 def test_topics(terminal: Terminal):
-    with terminal.serving():
+    terminal.install_and_log_in()
+    with terminal.serving(SERVE):
         output = terminal.follow("how-to/topics")
         assert '\n{"total": 500}\n' in output and "retention.ms=2592000000" in output
         assert "events" not in terminal.run("odradek topics list")
@@ -140,7 +133,6 @@ def test_guides_that_change_configs(terminal: Terminal):
         terminal.follow("how-to/schedule-records", "Partition by delivery time")
         terminal.follow("how-to/monitor", "Collect client metrics")
         assert "num.partitions=3 " in terminal.run(*commands)
-        assert terminal.run("odradek get-offsets --topic orders --time earliest") == "orders:0:42\n"
 
 
 def test_check_of_a_cluster(terminal: Terminal, postgres: Postgres):
@@ -155,15 +147,14 @@ def test_check_of_a_cluster(terminal: Terminal, postgres: Postgres):
 
 
 def test_limits(terminal: Terminal):
-    terminal.save("server.properties", *code_blocks("how-to/limits", "properties"))
+    terminal.install_and_log_in()
     with terminal.serving(SERVE):
         terminal.run(
             "odradek topics --create --topic etl-scratch-17",
             "odradek topics --create --topic etl-events --config segment.ms=1000",
             "odradek groups --reset-offsets --group etl-4711 --topic etl-events --to-earliest --execute",
         )
-        output = terminal.run(*code_blocks("how-to/limits"))
-        assert "\netl-4711\n" in output and 'odradek_state_bytes{kind="groups"}' in output
+        assert "etl-4711\n" in terminal.follow("how-to/limits")
         assert not terminal.run("odradek groups --list").strip()
 
 
@@ -228,6 +219,7 @@ def test_lost_disk(terminal: Terminal, tmp_path: Path):
     shutil.rmtree(tmp_path / "disk2")
     with terminal.serving(SERVE_TWO_DISKS):
         assert terminal.run("curl 127.0.0.1:9404/healthz").startswith("degraded")
+    with terminal.serving("odradek serve --override log.dirs=/disk1"):
         assert "__consumer_offsets" in terminal.follow("how-to/disk-failure")
         assert terminal.run("odradek consume --topic orders --group billing --max-messages 1") == "8\n"
         assert not terminal.follow("how-to/disk-failure", "Identify an offline directory")

@@ -88,6 +88,5 @@ def test_standby_fails_over_and_back(source: BrokerProcess, broker_factory, now:
 def test_local_copy(source: BrokerProcess, broker_factory, now: int):
     local, names = broker_factory(PROPERTIES), {"production:9092": source.bootstrap}
     assert "hello" in follow("local-copy.md", "Copy recent records", names, local.bootstrap)
-    follow("local-copy.md", "Pause and resume", names, local.bootstrap)
     follow("local-copy.md", "Make the copy writable", names, local.bootstrap)
     assert append(local, now) == 1

@@ -34,11 +34,10 @@ odradek backup create backups/odradek.tar
 
 def test_recover_one_deleted_topic(tmp_path: Path) -> None:
     """The records have expired, a producer has created the topic again, and a group is active with another topic."""
-    restore, serve_copy, mirror, recopy, keep, promote, save_new, append_new = code_blocks(
-        "how-to/backup", heading="Recover one deleted topic"
-    )
+    restore, serve_copy, check_copy = code_blocks("how-to/backup", heading="Test a backup")
+    mirror, recopy, keep, promote, save_new, append_new = code_blocks("how-to/backup", heading="Recover one deleted")
     choose_backup = code_blocks("how-to/production", heading="Restore the backup")[0]
-    variables = "\n".join(mirror.splitlines()[:2])
+    variables = "\n".join(check_copy.splitlines()[:2])
     terminal = Terminal(tmp_path)
     terminal.install()
     records = [{"partition": index % 2, "timestamp": 1000 + index, "value": f"order-{index}"} for index in range(20)]
@@ -55,12 +54,13 @@ def test_recover_one_deleted_topic(tmp_path: Path) -> None:
     with terminal.serving(f"{SERVE} {FREQUENT_RETENTION}"):
         assert re.search(r"warning: .*orders", terminal.run("exec 2>&1", choose_backup, restore))
         with terminal.serving(f"{serve_copy.strip()} {FREQUENT_RETENTION}"):
-            assert "already exists" in terminal.run(mirror, status=1)
+            assert "orders:0:10\n" in terminal.run(check_copy)
+            assert "already exists" in terminal.run(variables, mirror, status=1)
             assert "PAUSED" in terminal.run(variables, "odradek mirrors $copy --describe --mirror other")
             terminal.run(variables, save_new)
             with terminal.running(CONSUME_PAYMENTS) as output:
                 eventually(lambda: "payment" in output.read_text(), timeout_s=60)
-                assert "billing is active" in terminal.run(mirror)
+                assert "billing is active" in terminal.run(variables, mirror)
                 terminal.run('kill "$(cat consumer.pid)"')
                 eventually(lambda: "Empty" in terminal.run(ADMIN, DESCRIBE_STATE), timeout_s=60)
             terminal.run(ADMIN, "odradek groups --reset-offsets --group billing --topic orders --to-latest --execute")

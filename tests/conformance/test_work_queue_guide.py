@@ -35,7 +35,7 @@ def test_work_queue_guide(broker_factory, monkeypatch: pytest.MonkeyPatch, tmp_p
             monkeypatch.setattr(sys, "stdin", stdin)
             return cli.run(*shlex.split(command)[1:], bootstrap=broker.bootstrap)
 
-    setup, read_dead_letters, check_queue, describe, reset, _ = code_blocks(GUIDE, "sh")
+    setup, read_dead_letters, check_queue, describe, reset = code_blocks(GUIDE, "sh")
     for line in setup.splitlines():
         run(line)
     [code], [expected, dead_letters] = code_blocks(GUIDE, "python"), code_blocks(GUIDE, "text")

@@ -62,9 +62,7 @@ def test_unavailability_fires_within_30_seconds(alert: str) -> None:
 
 
 def test_runbook_has_every_default_alert_and_no_stale_entries() -> None:
-    default, optional = (set(re.findall(r"\n### (\w+)", part)) for part in RUNBOOK.split("\n## Optional alerts\n"))
-    assert default == set(re.findall(r"- alert: (\w+)", DEFAULT_RULES.read_text(encoding="utf-8")))
-    assert optional <= BLOCKS.keys() - default
+    assert set(re.findall(r"\n### (\w+)", RUNBOOK)) == set(re.findall(r"- alert: (\w+)", DEFAULT_RULES.read_text()))
 
 
 @pytest.mark.external
