@@ -9,10 +9,16 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from odradek.storage.segment.names import is_valid_topic_name
+
 WILDCARD: Final = "*"
 WILDCARD_PRINCIPAL: Final = "User:*"
 PRINCIPAL_WITHOUT_ACLS: Final = "User:\0"
 CLUSTER_RESOURCE_NAME: Final = "kafka-cluster"
+PATTERN_HINT: Final = (
+    "Write one exact name, one prefix followed by *, or * alone for all names. "
+    "Topic names consist of ASCII letters, digits and the characters . _ -"
+)
 
 
 class ResourceType(IntEnum):
@@ -145,3 +151,19 @@ ALL_AUTHORIZED_OPERATIONS: Final[Mapping[ResourceType, int]] = {
     for resource_type, permissions in SUPPORTED_PERMISSIONS.items()
 }
 """The value of an authorized-operations field if every operation is allowed."""
+
+
+def parse_pattern(text: str) -> tuple[str, PatternType]:
+    """Return the name and the pattern type of user input, in which a trailing * marks a prefix."""
+    is_prefix = text.endswith(WILDCARD) and text != WILDCARD
+    return (text[:-1], PatternType.PREFIXED) if is_prefix else (text, PatternType.LITERAL)
+
+
+def find_pattern_mistake(resource_type: int, name: str, pattern_type: int) -> str:
+    """Return why a pattern does not match what it appears to, or "". The broker accepts it, as Kafka does."""
+    if (name, pattern_type) == (WILDCARD, PatternType.LITERAL):
+        return ""
+    is_legal_prefix = pattern_type == PatternType.PREFIXED and name in (".", "..")
+    if resource_type == ResourceType.TOPIC and not (is_legal_prefix or is_valid_topic_name(name)):
+        return "matches no topic"
+    return "matches only names that contain a * character" if WILDCARD in name else ""

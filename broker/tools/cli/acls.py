@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from argparse import Namespace
 from collections.abc import Iterable, Sequence
@@ -13,12 +14,15 @@ from odradek.broker.client.errors import ClientError, raise_for_error
 from odradek.broker.client.requests import build_describe_acls
 from odradek.broker.security.acl import (
     CLUSTER_RESOURCE_NAME,
+    PATTERN_HINT,
     VALID_OPERATIONS,
     WILDCARD,
     AclOperation,
     AclPermissionType,
     PatternType,
     ResourceType,
+    find_pattern_mistake,
+    parse_pattern,
 )
 from odradek.broker.tools.cli.client_options import add_connection_options, add_controller_option, open_client
 from odradek.broker.tools.cli.errors import CommandError
@@ -29,7 +33,7 @@ from odradek.broker.tools.cli.options import (
     option_dest,
     require_one_action,
 )
-from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.cli.output import print_json, print_warning, to_printable
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.create_acls import AclCreation, CreateAclsRequest
 from odradek.protocol.messages.delete_acls import DeleteAclsFilter, DeleteAclsRequest
@@ -69,6 +73,17 @@ class ResourcePattern(NamedTuple):
             f"patternType={self.pattern_type.name})"
         )
 
+    @property
+    def mistake(self) -> str:
+        """Why the pattern does not match what it appears to, or ""."""
+        return find_pattern_mistake(self.resource_type, self.name or "", self.pattern_type)
+
+    def covers(self, other: ResourcePattern) -> bool:
+        """Return whether this pattern matches every name that `other` matches."""
+        if self.pattern_type == PatternType.PREFIXED:
+            return self.resource_type == other.resource_type and (other.name or "").startswith(self.name or "")
+        return self == other or (self.resource_type, self.name) == (other.resource_type, WILDCARD)
+
 
 class AccessControlEntry(NamedTuple):
     """Who is allowed or denied an operation. In a filter, None matches every principal or host."""
@@ -103,6 +118,9 @@ def run(arguments: Sequence[str]) -> int:
         with open_client(options) as client:
             acls = describe_acls(client, _select_resources(options) or [ANY_RESOURCE])
         _print_listing(acls, principals, as_json=options.json)
+        for resource, entries in sorted((_filter_by_principal(acls, principals) if principals else acls).items()):
+            if entries and resource.mistake:
+                print_warning(to_printable(f"{resource} {resource.mistake}; replace its ACLs"))
         return 0
     requested = _requested_acls(parser, options)
     with open_client(options) as client:
@@ -130,9 +148,8 @@ def _build_parser() -> CommandParser:
         "--resource-pattern-type",
         type=str.lower,
         choices=[pattern_type.name.lower() for pattern_type in PatternType],
-        default="literal",
-        help="how names are matched (default: literal); --list and --remove also accept any, which selects both "
-        "literal and prefixed patterns, and match, which selects every ACL that applies to the resource",
+        help="literal (the default), or prefixed for prefixes such as 'orders.*'; list and remove also accept any, "
+        "which selects both, and match, which selects every ACL that applies to the resource",
     )
     for name, metavar, help_text in (
         ("operation", "OPERATION", f"one of {', '.join(OPERATIONS)} (default: All)"),
@@ -167,20 +184,38 @@ def _validate_options(parser: CommandParser, options: Namespace, action: str) ->
         parser.error("With --consumer you must specify a --topic and a --group")
     if options.consumer and not options.producer:
         check_mutually_exclusive(parser, options, "consumer", "cluster", "transactional-id")
-    if options.add and options.resource_pattern_type not in ("literal", "prefixed"):
+    if options.add and options.resource_pattern_type not in (None, "literal", "prefixed"):
         parser.error("--add requires a --resource-pattern-type of literal or prefixed")
 
 
 def _select_resources(options: Namespace) -> list[ResourcePattern]:
-    pattern_type = PatternType[options.resource_pattern_type.upper()]
+    pattern_type = PatternType[(options.resource_pattern_type or "literal").upper()]
     resources = {
-        ResourcePattern(type_, name if type_ == ResourceType.TRANSACTIONAL_ID else name.strip(), pattern_type)
+        resource
         for option, type_ in RESOURCE_OPTIONS.items()
         for name in getattr(options, option_dest(option))
+        for resource in _parse_resource(options, option, ResourcePattern(type_, name, pattern_type))
     }
     if options.idempotent or (options.cluster and pattern_type == PatternType.LITERAL):
         resources.add(CLUSTER)
     return sorted(resources)
+
+
+def _parse_resource(options: Namespace, option: str, given: ResourcePattern) -> list[ResourcePattern]:
+    """Return the pattern to add, or the filters for a name. A filter also selects ACLs that have a mistake."""
+    text = given.name or ""
+    text = text if given.resource_type == ResourceType.TRANSACTIONAL_ID else text.strip()
+    exact, intended = given._replace(name=text), ResourcePattern(given.resource_type, *parse_pattern(text))
+    is_prefix = intended.pattern_type == PatternType.PREFIXED
+    resource = intended if is_prefix and given.pattern_type != PatternType.LITERAL else exact
+    if not options.add:
+        return [exact, resource]
+    is_deliberate = options.resource_pattern_type == "literal" and given.resource_type != ResourceType.TOPIC
+    if resource.mistake and not is_deliberate:
+        argument = f"--{option} {shlex.quote(to_printable(text[:80]))}"
+        hint = f"For a prefix, write {argument} --resource-pattern-type prefixed"
+        raise CommandError(f"{argument} {resource.mistake}. {hint if is_prefix and not intended.mistake else PATTERN_HINT}")
+    return [resource]
 
 
 def _requested_acls(parser: CommandParser, options: Namespace) -> AclsByResource:
@@ -287,7 +322,10 @@ def _remove(client: ClusterClient, requested: AclsByResource, options: Namespace
     """Delete the matching ACLs of each resource that the user confirms, and return them."""
     removed: AclsByResource = {}
     for resource, entries in requested.items():
-        if options.force or _confirm_removal(resource, entries, as_json=options.json):
+        if resource.mistake and not describe_acls(client, [resource]):
+            if resource.pattern_type == PatternType.LITERAL:
+                raise CommandError(f"{resource} has no ACLs. For a prefix, add --resource-pattern-type prefixed")
+        elif options.force or _confirm_removal(resource, entries, as_json=options.json):
             for acl in delete_acls(client, resource, entries):
                 _collect(removed, acl, acl)
     return removed

@@ -43,7 +43,7 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
         "Client commands (require a running broker)",
         (
             Command("status", "check that the broker is healthy, durable, secured and backed up"),
-            Command("users", "create, list and delete users, with their ACLs and client files"),
+            Command("users", "manage users, with their rights and client files"),
             Command("topics", "list, create, describe, alter, purge and delete topics", "kafka-topics.sh"),
             Command("configs", "describe and alter configs and quotas", "kafka-configs.sh"),
             Command("acls", "add, remove and list ACLs", "kafka-acls.sh"),

@@ -91,6 +91,8 @@ EXAMPLES = {
     "status": "--command-config admin.properties",
     "users": "list",
     "users create": "shop --produce orders --consume payments --group shop",
+    "users grant": "shop --consume 'billing.*'",
+    "users revoke": "shop --consume payments",
     "users list": "--json",
     "users delete": "shop",
     "users set-password": "shop",

@@ -11,14 +11,24 @@ import re
 import sys
 from argparse import ArgumentTypeError, Namespace
 from collections.abc import Mapping, Sequence
+from itertools import product
 from pathlib import Path
 
 from odradek._files import write_file
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import URL_PROPERTY
 from odradek.broker.client.errors import AuthenticationError, ResponseError
+from odradek.broker.client.requests import BROKER_RESOURCE, build_describe_configs
 from odradek.broker.client.security import inline_key_stores
-from odradek.broker.security.acl import WILDCARD, AclOperation, AclPermissionType, PatternType, ResourceType
+from odradek.broker.security.acl import (
+    PATTERN_HINT,
+    WILDCARD,
+    AclOperation,
+    AclPermissionType,
+    PatternType,
+    ResourceType,
+    parse_pattern,
+)
 from odradek.broker.security.scram import SCRAM_MECHANISMS
 from odradek.broker.tools.cli import acls
 from odradek.broker.tools.cli.acls import AccessControlEntry, AclsByResource, ResourcePattern
@@ -45,11 +55,16 @@ from odradek.protocol.errors import ErrorCode
 DESCRIPTIONS = {
     "create": "Create a user and its ACLs. Write NAME.properties for Java and odradek, and NAME.librdkafka.conf and "
     "NAME.ca.pem for librdkafka. A resource name that ends with * is a prefix, and * alone matches every name.",
+    "grant": "Add rights to a user. The options are those of create.",
+    "revoke": "Remove rights from a user, also for open connections. Nothing is changed if the user lacks one of "
+    "them, or would keep it through another ACL.",
     "list": "List the users that have a password or ACLs.",
     "delete": "Delete a user's password and ACLs, and close its connections.",
     "set-password": "Change a user's password, and write new client files. Open connections continue.",
 }
 PENDING_SUFFIX = ".new"
+ALLOW_EVERYONE = "allow.everyone.if.no.acl.found"
+NO_AUTHORIZER = "the broker has no authorizer, so every user has full access; set authorizer.class.name"
 GRANTS = {
     "produce": ("producer", ResourceType.TOPIC, "TOPIC", "write to this topic, and create it"),
     "consume": ("consumer", ResourceType.TOPIC, "TOPIC", "read this topic"),
@@ -57,6 +72,17 @@ GRANTS = {
     "transactional-id": ("producer", ResourceType.TRANSACTIONAL_ID, "ID", "use this transactional id"),
 }
 """For each option: its role in `odradek acls`, its resource type, its placeholder and what it allows."""
+
+Right = tuple[ResourcePattern, AclOperation]
+MONITOR_RIGHTS = {
+    (ResourcePattern(resource_type, name, PatternType.LITERAL), operation)
+    for resource_type, name in (
+        (ResourceType.TOPIC, WILDCARD),
+        (ResourceType.GROUP, WILDCARD),
+        (ResourceType.CLUSTER, acls.CLUSTER.name),
+    )
+    for operation in (AclOperation.DESCRIBE, AclOperation.DESCRIBE_CONFIGS)
+} | {(ResourcePattern(ResourceType.TRANSACTIONAL_ID, WILDCARD, PatternType.LITERAL), AclOperation.DESCRIBE)}
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -75,6 +101,8 @@ def run(arguments: Sequence[str]) -> int:
             raise CommandError(error.message + (hint if os.path.exists(pending) else "")) from None
         actions = {
             "create": users.create,
+            "grant": users.grant,
+            "revoke": users.revoke,
             "list": users.show,
             "delete": users.delete,
             "set-password": users.set_password,
@@ -86,13 +114,14 @@ def run(arguments: Sequence[str]) -> int:
 def _build_parser(action: str) -> CommandParser:
     parser = CommandParser(f"users {action}", DESCRIPTIONS[action])
     add_connection_options(parser)
-    add = parser.add_argument
+    add, writes_files = parser.add_argument, action in ("create", "set-password")
     if action != "list":
-        add("name", type=str if action == "delete" else _parse_name, metavar="NAME", help="the user's name")
-    if action == "create":
+        add("name", type=_parse_name if writes_files else str, metavar="NAME", help="the user's name")
+    if action in ("create", "grant", "revoke"):
         for option, (_, _, metavar, text) in GRANTS.items():
             add(f"--{option}", action="append", default=[], metavar=metavar, help=f"may {text} (repeatable)")
-    if action in ("create", "set-password"):
+        add("--monitor", action="store_true", help="may see all metadata, configs and lag, but no records")
+    if writes_files:
         add("--password-stdin", action="store_true", help="read the password from standard input, or else generate it")
         add("--output-dir", type=Path, metavar="DIR", help="the directory for the client files (default: this one)")
         add(
@@ -110,28 +139,34 @@ def _parse_name(text: str) -> str:
     return text
 
 
-def _build_acls(options: Namespace) -> AclsByResource:
-    requested: AclsByResource = {}
+def _parse_rights(options: Namespace) -> set[Right]:
+    rights = set(MONITOR_RIGHTS if options.monitor else ())
     for option, (role, resource_type, *_) in GRANTS.items():
         for text in getattr(options, option_dest(option)):
-            is_prefix = text.endswith(WILDCARD) and text != WILDCARD
-            name = text[:-1] if is_prefix else text
-            if text != WILDCARD and not re.fullmatch(
-                r"[\w.-]+" if resource_type == ResourceType.TOPIC else r"[^*]+", name, re.ASCII
-            ):
-                raise CommandError(f"--{option} {text[:80]!r} is neither a name nor a prefix; repeat it for each name")
-            resource = ResourcePattern(resource_type, name, PatternType.PREFIXED if is_prefix else PatternType.LITERAL)
-            requested.setdefault(resource, set()).update(
-                AccessControlEntry(f"User:{options.name}", WILDCARD, operation, AclPermissionType.ALLOW)
-                for operation in acls.ROLE_OPERATIONS[role, resource_type]
-            )
+            resource = ResourcePattern(resource_type, *parse_pattern(text))
+            if resource.mistake or not text:
+                raise CommandError(f"--{option} {text[:80]!r} {resource.mistake or 'is empty'}. {PATTERN_HINT}")
+            rights.update((resource, operation) for operation in acls.ROLE_OPERATIONS[role, resource_type])
+    return rights
+
+
+def _build_acls(user: str, rights: set[Right]) -> AclsByResource:
+    requested: AclsByResource = {}
+    for resource, operation in rights:
+        entry = AccessControlEntry(f"User:{user}", WILDCARD, operation, AclPermissionType.ALLOW)
+        requested.setdefault(resource, set()).add(entry)
     return requested
+
+
+def _describe_acl(resource: ResourcePattern, entry: AccessControlEntry) -> str:
+    return f"{_describe_acls({resource: {entry}})[0].strip()} for {to_printable(entry.principal or '')}"
 
 
 def _describe_acls(user_acls: AclsByResource) -> list[str]:
     """Return a line for each resource, such as `topic orders*: Write, Describe`."""
     lines = []
-    for (resource_type, name, pattern_type), entries in sorted(user_acls.items()):
+    for resource, entries in sorted(user_acls.items()):
+        resource_type, name, pattern_type = resource
         operations = ", ".join(
             ("deny " if entry.permission_type == AclPermissionType.DENY else "")
             + entry.operation.name.title().replace("_", "")
@@ -139,7 +174,8 @@ def _describe_acls(user_acls: AclsByResource) -> list[str]:
             for entry in sorted(entries)
         )
         suffix = WILDCARD if pattern_type == PatternType.PREFIXED else ""
-        lines.append(to_printable(f"  {resource_type.name.lower().replace('_', ' ')} {name}{suffix}: {operations}"))
+        line = f"  {resource_type.name.lower().replace('_', ' ')} {name}{suffix}: {operations}"
+        lines.append(to_printable(line + (resource.mistake and f" (warning: this ACL {resource.mistake})")))
     return lines
 
 
@@ -187,14 +223,14 @@ class _Users:
 
     def create(self) -> None:
         options, name = self._options, self._options.name
-        requested, existing = _build_acls(options), self._acls.get(name, {})
+        rights = _parse_rights(options)
+        requested, existing = _build_acls(name, rights), self._acls.get(name, {})
         paths = ClientPaths.of(options.output_dir or Path(), name)
-        if requested and not self._has_authorizer:
-            raise CommandError("the broker has no authorizer, so every user has full access; set authorizer.class.name")
+        self._check_rights(rights)
         if name in self._mechanisms:
             if existing == requested and paths.java.exists() and not options.password_stdin:
                 return self._report(f"The user {name} already exists with these ACLs. Nothing was changed.")
-            raise CommandError(f"the user {name} already exists; see `odradek users set-password` and `odradek acls`")
+            raise CommandError(f"the user {name} already exists; see `odradek users grant` and `set-password`")
         if any(entries - requested.get(resource, set()) for resource, entries in existing.items()):
             raise CommandError(
                 f"User:{name} already has other ACLs; keep them with `odradek users set-password`, or remove them with "
@@ -206,8 +242,57 @@ class _Users:
         acls.create_acls(self._client, requested)
         alter_credentials(self._client, name, {files.mechanism: f"password={files.password}"}, [])
         self._report(f"Created the user {name}.", requested, written)
-        if options.consume and not options.group:
+        if options.consume and not (options.group or options.monitor):
             print_warning("without --group, the user can read only partitions that it assigns itself")
+
+    def grant(self) -> None:
+        name, user_acls, rights = self._find_change()
+        self._check_rights(rights)
+        requested = _build_acls(name, rights)
+        acls.create_acls(self._client, requested)
+        result = {each: user_acls.get(each, set()) | requested.get(each, set()) for each in {*user_acls, *requested}}
+        self._report(f"The user {to_printable(name)} now has these ACLs:", result)
+
+    def revoke(self) -> None:
+        name, user_acls, rights = self._find_change()
+        allowed = self._list_acls(AclPermissionType.ALLOW)
+        own = {(resource, entry.operation) for resource, entry in allowed if entry.principal == f"User:{name}"}
+        # Describe belongs to several rights, and stays for as long as one of them does.
+        kept = {
+            (resource, AclOperation.DESCRIBE)
+            for resource, operation in own - rights
+            if operation in (AclOperation.READ, AclOperation.WRITE) and resource.resource_type != ResourceType.GROUP
+        } | (MONITOR_RIGHTS if (acls.CLUSTER, AclOperation.DESCRIBE_CONFIGS) in own - rights else set())
+        removed = {
+            resource: {
+                entry
+                for entry in entries
+                if entry.permission_type == AclPermissionType.ALLOW and (resource, entry.operation) in rights - kept
+            }
+            for resource, entries in user_acls.items()
+        }
+        remaining = [(resource, entry) for resource, entry in allowed if entry not in removed.get(resource, ())]
+        self._check_default_access(rights, removed)
+        warnings = set()
+        for resource, operation in sorted(rights - kept):
+            is_essential = operation not in (AclOperation.CREATE, AclOperation.DESCRIBE)
+            for other, entry in remaining:
+                if entry.operation not in (operation, AclOperation.ALL):
+                    continue
+                if is_essential and other.covers(resource):
+                    raise CommandError(f"nothing was revoked, because this ACL allows it: {_describe_acl(other, entry)}")
+                if other.covers(resource) or (is_essential and resource.covers(other)):
+                    warnings.add(f"this ACL still applies: {_describe_acl(other, entry)}")
+            if is_essential and (resource, operation) not in own:
+                [entry] = _build_acls(name, {(resource, operation)})[resource]
+                raise CommandError(f"nothing was revoked, because this ACL does not exist: {_describe_acl(resource, entry)}")
+        for resource, entries in removed.items():
+            if entries:
+                acls.delete_acls(self._client, resource, entries)
+        result = {each: rest for each, entries in user_acls.items() if (rest := entries - removed[each])}
+        self._report(f"The user {to_printable(name)} now has {'these ACLs:' if result else 'no ACLs.'}", result)
+        for warning in sorted(warnings):
+            print_warning(warning)
 
     def set_password(self) -> None:
         name, user_acls = self._find_user()
@@ -246,6 +331,48 @@ class _Users:
         if name == WILDCARD or (name not in self._mechanisms and name not in self._acls):
             raise CommandError(f"the user {to_printable(name)} does not exist")
         return name, self._acls.get(name, {})
+
+    def _find_change(self) -> tuple[str, AclsByResource, set[Right]]:
+        if not (rights := _parse_rights(self._options)):
+            raise CommandError("name at least one right, such as --consume TOPIC")
+        return *self._find_user(), rights
+
+    def _list_acls(self, permission_type: AclPermissionType) -> list[tuple[ResourcePattern, AccessControlEntry]]:
+        """Return the ACLs of one type that apply to the user, including those of `User:*`."""
+        return sorted(
+            (resource, entry)
+            for user in (self._options.name, WILDCARD)
+            for resource, entries in self._acls.get(user, {}).items()
+            for entry in entries
+            if entry.permission_type == permission_type
+        )
+
+    def _check_rights(self, rights: set[Right]) -> None:
+        """Raise CommandError if granting one of the rights would have no effect."""
+        if rights and not self._has_authorizer:
+            raise CommandError(NO_AUTHORIZER)
+        for (other, entry), (resource, operation) in product(self._list_acls(AclPermissionType.DENY), rights):
+            is_denied = entry.operation in (operation, AclOperation.ALL) and operation != AclOperation.CREATE
+            if is_denied and entry.host == WILDCARD and other.covers(resource):
+                raise CommandError(f"nothing was granted, because this ACL overrides it: {_describe_acl(other, entry)}")
+
+    def _check_default_access(self, rights: set[Right], removed: AclsByResource) -> None:
+        """Raise CommandError if the broker's configs would let the user keep one of the rights without an ACL."""
+        if not self._has_authorizer:
+            raise CommandError(NO_AUTHORIZER)
+        node_id = min(self._client.fetch_metadata([]).brokers)
+        request = build_describe_configs(BROKER_RESOURCE, [str(node_id)])
+        [result] = self._client.request_with_retries(request, node_id=node_id).results
+        if result.error_code:
+            return print_warning("without the broker's configs, it is unknown whether the user is in super.users")
+        config = {each.name: each.value or "" for each in result.configs}
+        if f"User:{self._options.name}" in map(str.strip, config.get("super.users", "").split(";")):
+            raise CommandError("nothing was revoked, because ACLs do not apply to a user in super.users")
+        rest = [each for found in self._acls.values() for each in found if found[each] - removed.get(each, set())]
+        if config.get(ALLOW_EVERYONE, "").lower() == "true" and not all(
+            any(other.covers(resource) for other in rest) for resource, _ in rights
+        ):
+            raise CommandError(f"nothing was revoked, because {ALLOW_EVERYONE} opens a resource without ACLs to everyone")
 
     def _is_own(self, name: str) -> bool:
         return self._client.config.sasl is not None and self._client.config.sasl.user == name

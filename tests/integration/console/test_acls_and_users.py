@@ -40,7 +40,7 @@ def list_working_mechanisms(deployment: Deployment, user: str, password: str) ->
 
 def test_acls_are_created_filtered_and_deleted(deployment: Deployment, page: Page) -> None:
     page.set_extra_http_headers(deployment.login_headers("admin"))
-    page.goto(f"{deployment.url}/new-acl?principal=User:bob&pattern_type=PREFIXED&resource_name=bob.")
+    page.goto(f"{deployment.url}/new-acl?principal=User:bob&resource_name=bob.*")
     expect(page.get_by_label("CLUSTER_ACTION")).to_be_hidden()
     for operation in ("READ", "WRITE"):
         page.get_by_label(operation, exact=True).check()

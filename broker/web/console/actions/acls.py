@@ -17,6 +17,7 @@ from odradek.broker.security.acl import (
     CLUSTER_ALTER,
     CLUSTER_DESCRIBE,
     CLUSTER_RESOURCE_NAME,
+    PATTERN_HINT,
     PRINCIPAL_WITHOUT_ACLS,
     VALID_OPERATIONS,
     WILDCARD,
@@ -27,6 +28,8 @@ from odradek.broker.security.acl import (
     PatternType,
     Permission,
     ResourceType,
+    find_pattern_mistake,
+    parse_pattern,
 )
 from odradek.broker.security.authorizer import to_java_address
 from odradek.broker.web.console.actions.forms import (
@@ -70,6 +73,7 @@ class AclRow(NamedTuple):
     operation: str
     host: str
     digest: str
+    mistake: str
 
 
 def build_acl_row(acl: Acl) -> AclRow:
@@ -83,6 +87,7 @@ def build_acl_row(acl: Acl) -> AclRow:
         operation=AclOperation(acl.operation).name,
         host=acl.host,
         digest=_compute_digest(acl),
+        mistake=find_pattern_mistake(acl.resource_type, acl.resource_name, acl.pattern_type),
     )
 
 
@@ -206,10 +211,9 @@ def _parse_acls(form: Form) -> list[Acl]:
     resource_type = _parse_choice(form, "resource_type", tuple(VALID_OPERATIONS))
     name, pattern_type = CLUSTER_RESOURCE_NAME, PatternType.LITERAL
     if resource_type != ResourceType.CLUSTER:
-        name = form.get_text("resource_name")
-        pattern_type = _parse_choice(form, "pattern_type", (PatternType.LITERAL, PatternType.PREFIXED))
-    if not name or (name.endswith(WILDCARD) and (name, pattern_type) != (WILDCARD, PatternType.LITERAL)):
-        raise FormError("Enter a name, a prefix without *, or the exact name * for all names.", "resource_name")
+        name, pattern_type = parse_pattern(form.get_text("resource_name"))
+    if not name or find_pattern_mistake(resource_type, name, pattern_type):
+        raise FormError(PATTERN_HINT, "resource_name")
     operations = [operation for operation in AclOperation if form[operation.name]]
     if not operations or not all(_is_valid(operation, resource_type) for operation in operations):
         names = ", ".join(operation.name for operation in VALID_OPERATIONS[resource_type])

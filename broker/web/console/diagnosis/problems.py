@@ -325,6 +325,13 @@ class Problem(Enum):
         "OperationsDenied",
         "Find the principal under recent denials on the Broker page. Add the ACL if it should have access.",
     )
+    INEFFECTIVE_ACL = ProblemType(
+        _WARNING,
+        "",
+        "The ACLs page and odradek users list mark them. Add each with the intended name or prefix, and remove the "
+        "old one.",
+        "The broker takes a * inside a stored name literally. A denial with such a name does not deny what it seems to.",
+    )
     JWKS_FAILING = ProblemType(
         _WARNING, "JwksRefreshFailing", "Check sasl.oauthbearer.jwks.endpoint.url. The broker log has the reason."
     )
