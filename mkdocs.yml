@@ -56,10 +56,10 @@ nav:
           - how-to/migrate.md
           - how-to/cluster-migration.md
       - Secure:
+          - how-to/users.md
           - how-to/secure.md
           - how-to/tls.md
           - how-to/sasl.md
-          - how-to/acls.md
       - Operate:
           - how-to/topics.md
           - how-to/console.md
@@ -83,6 +83,7 @@ nav:
   - Reference:
       - reference/compatibility.md
       - reference/kafka-tests.md
+      - reference/security.md
       - reference/limitations.md
       - reference/platforms.md
       - reference/cli.md

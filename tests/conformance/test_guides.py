@@ -49,25 +49,23 @@ def test_secure_a_broker_that_has_data_and_regain_access(terminal: Terminal, tmp
         (tmp_path / "admin.properties").unlink()
 
 
-def test_acls(terminal: Terminal):
+def test_users(terminal: Terminal):
     terminal.install()
     with terminal.serving(SERVE):
-        terminal.follow("how-to/acls")
-        acls = terminal.run("odradek acls --command-config admin.properties --list")
-    assert "10.1.0.0/16" in acls and "User:bob" not in acls
+        assert "Deleted the user billing" in terminal.follow("how-to/users")
 
 
 def test_sasl(terminal: Terminal):
-    listener, scram_client, plain, plain_client, *_ = code_blocks("how-to/sasl", "properties")
-    format_storage, add_user = code_blocks("how-to/sasl", heading="Use SCRAM")
+    listener, scram_client, plain, *_ = code_blocks("how-to/sasl", "properties")
+    [format_storage] = code_blocks("how-to/sasl", heading="Use SCRAM")
     terminal.save("server.properties", listener)
     terminal.save("admin.properties", scram_client)
     terminal.run(format_storage)
     with terminal.serving(SERVE):
-        terminal.run(add_user)
-        terminal.save("admin.properties", scram_client.replace("admin", "alice"))
-        terminal.run(LIST_TOPICS)
+        terminal.run("odradek users create alice --bootstrap-server 127.0.0.1:9092 --command-config admin.properties")
+        terminal.run(LIST_TOPICS.replace("admin", "alice"))
     terminal.save("server.properties", listener, plain)
+    plain_client = scram_client.replace("SCRAM-SHA-512", "PLAIN").replace("scram.Scram", "plain.Plain")
     terminal.save("admin.properties", plain_client)
     with terminal.serving(SERVE):
         terminal.run(LIST_TOPICS)

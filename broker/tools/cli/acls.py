@@ -207,14 +207,16 @@ def _parse_resource(options: Namespace, option: str, given: ResourcePattern) -> 
     text = text if given.resource_type == ResourceType.TRANSACTIONAL_ID else text.strip()
     exact, intended = given._replace(name=text), ResourcePattern(given.resource_type, *parse_pattern(text))
     is_prefix = intended.pattern_type == PatternType.PREFIXED
-    resource = intended if is_prefix and given.pattern_type != PatternType.LITERAL else exact
+    resource = intended if is_prefix and (options.list or given.pattern_type != PatternType.LITERAL) else exact
     if not options.add:
         return [exact, resource]
     is_deliberate = options.resource_pattern_type == "literal" and given.resource_type != ResourceType.TOPIC
     if resource.mistake and not is_deliberate:
         argument = f"--{option} {shlex.quote(to_printable(text[:80]))}"
         hint = f"For a prefix, write {argument} --resource-pattern-type prefixed"
-        raise CommandError(f"{argument} {resource.mistake}. {hint if is_prefix and not intended.mistake else PATTERN_HINT}")
+        raise CommandError(
+            f"{argument} {resource.mistake}. {hint if is_prefix and not intended.mistake else PATTERN_HINT}"
+        )
     return [resource]
 
 
@@ -321,11 +323,13 @@ def create_acls(client: ClusterClient, acls: AclsByResource) -> None:
 def _remove(client: ClusterClient, requested: AclsByResource, options: Namespace) -> AclsByResource:
     """Delete the matching ACLs of each resource that the user confirms, and return them."""
     removed: AclsByResource = {}
+    unused = [each for each in requested if each.mistake and not describe_acls(client, [each])]
+    if unused and not options.resource_pattern_type:
+        raise CommandError(f"{unused[0]} has no ACLs. For a prefix, add --resource-pattern-type prefixed")
     for resource, entries in requested.items():
-        if resource.mistake and not describe_acls(client, [resource]):
-            if resource.pattern_type == PatternType.LITERAL:
-                raise CommandError(f"{resource} has no ACLs. For a prefix, add --resource-pattern-type prefixed")
-        elif options.force or _confirm_removal(resource, entries, as_json=options.json):
+        if resource in unused:
+            continue
+        if options.force or _confirm_removal(resource, entries, as_json=options.json):
             for acl in delete_acls(client, resource, entries):
                 _collect(removed, acl, acl)
     return removed

@@ -57,14 +57,13 @@ DESCRIPTIONS = {
     "NAME.ca.pem for librdkafka. A resource name that ends with * is a prefix, and * alone matches every name.",
     "grant": "Add rights to a user. The options are those of create.",
     "revoke": "Remove rights from a user, also for open connections. Nothing is changed if the user lacks one of "
-    "them, or would keep it through another ACL.",
+    "them, or would keep it through another ACL. ACLs do not restrict super users.",
     "list": "List the users that have a password or ACLs.",
     "delete": "Delete a user's password and ACLs, and close its connections.",
     "set-password": "Change a user's password, and write new client files. Open connections continue.",
 }
 PENDING_SUFFIX = ".new"
 ALLOW_EVERYONE = "allow.everyone.if.no.acl.found"
-NO_AUTHORIZER = "the broker has no authorizer, so every user has full access; set authorizer.class.name"
 GRANTS = {
     "produce": ("producer", ResourceType.TOPIC, "TOPIC", "write to this topic, and create it"),
     "consume": ("consumer", ResourceType.TOPIC, "TOPIC", "read this topic"),
@@ -272,20 +271,25 @@ class _Users:
             for resource, entries in user_acls.items()
         }
         remaining = [(resource, entry) for resource, entry in allowed if entry not in removed.get(resource, ())]
-        self._check_default_access(rights, removed)
-        warnings = set()
+        warnings = {f"ACLs do not restrict {name} while it is in super.users"} if name == "admin" else set()
+        if self._may_become_open(rights, removed):
+            warnings.add(f"a resource has no ACL left, so everyone may use it if {ALLOW_EVERYONE} is true")
         for resource, operation in sorted(rights - kept):
             is_essential = operation not in (AclOperation.CREATE, AclOperation.DESCRIBE)
             for other, entry in remaining:
                 if entry.operation not in (operation, AclOperation.ALL):
                     continue
                 if is_essential and other.covers(resource):
-                    raise CommandError(f"nothing was revoked, because this ACL allows it: {_describe_acl(other, entry)}")
+                    raise CommandError(
+                        f"nothing was revoked, because this ACL allows it: {_describe_acl(other, entry)}"
+                    )
                 if other.covers(resource) or (is_essential and resource.covers(other)):
                     warnings.add(f"this ACL still applies: {_describe_acl(other, entry)}")
             if is_essential and (resource, operation) not in own:
                 [entry] = _build_acls(name, {(resource, operation)})[resource]
-                raise CommandError(f"nothing was revoked, because this ACL does not exist: {_describe_acl(resource, entry)}")
+                raise CommandError(
+                    f"nothing was revoked, because this ACL does not exist: {_describe_acl(resource, entry)}"
+                )
         for resource, entries in removed.items():
             if entries:
                 acls.delete_acls(self._client, resource, entries)
@@ -350,29 +354,20 @@ class _Users:
     def _check_rights(self, rights: set[Right]) -> None:
         """Raise CommandError if granting one of the rights would have no effect."""
         if rights and not self._has_authorizer:
-            raise CommandError(NO_AUTHORIZER)
+            raise CommandError("the broker has no authorizer, so every user has full access; set authorizer.class.name")
         for (other, entry), (resource, operation) in product(self._list_acls(AclPermissionType.DENY), rights):
             is_denied = entry.operation in (operation, AclOperation.ALL) and operation != AclOperation.CREATE
             if is_denied and entry.host == WILDCARD and other.covers(resource):
                 raise CommandError(f"nothing was granted, because this ACL overrides it: {_describe_acl(other, entry)}")
 
-    def _check_default_access(self, rights: set[Right], removed: AclsByResource) -> None:
-        """Raise CommandError if the broker's configs would let the user keep one of the rights without an ACL."""
-        if not self._has_authorizer:
-            raise CommandError(NO_AUTHORIZER)
-        node_id = min(self._client.fetch_metadata([]).brokers)
-        request = build_describe_configs(BROKER_RESOURCE, [str(node_id)])
-        [result] = self._client.request_with_retries(request, node_id=node_id).results
-        if result.error_code:
-            return print_warning("without the broker's configs, it is unknown whether the user is in super.users")
-        config = {each.name: each.value or "" for each in result.configs}
-        if f"User:{self._options.name}" in map(str.strip, config.get("super.users", "").split(";")):
-            raise CommandError("nothing was revoked, because ACLs do not apply to a user in super.users")
+    def _may_become_open(self, rights: set[Right], removed: AclsByResource) -> bool:
+        """Return whether a resource loses its last ACL while ALLOW_EVERYONE is set. The broker hides the value."""
         rest = [each for found in self._acls.values() for each in found if found[each] - removed.get(each, set())]
-        if config.get(ALLOW_EVERYONE, "").lower() == "true" and not all(
-            any(other.covers(resource) for other in rest) for resource, _ in rights
-        ):
-            raise CommandError(f"nothing was revoked, because {ALLOW_EVERYONE} opens a resource without ACLs to everyone")
+        if all(any(other.covers(resource) for other in rest) for resource, _ in rights):
+            return False
+        node_id = min(self._client.fetch_metadata([]).brokers)
+        request = build_describe_configs(BROKER_RESOURCE, [str(node_id)], keys=[ALLOW_EVERYONE])
+        return bool(self._client.request_results(request, "results", broker=node_id)[0].configs)
 
     def _is_own(self, name: str) -> bool:
         return self._client.config.sasl is not None and self._client.config.sasl.user == name

@@ -32,9 +32,9 @@ def follow(server: Server, heading: str) -> str:
     return server.run("\n".join(code_blocks(GUIDE, heading=heading)))
 
 
-def follow_as_client(server: Server, heading: str, kcat: str) -> str:
+def follow_as_client(server: Server, heading: str, kcat: str, page: str = GUIDE) -> str:
     path = f"PATH={Path(sys.executable).parent}:{Path(kcat).parent}:/usr/bin:/bin"
-    return server.run_client("env", path, "sh", "-ec", "\n".join(code_blocks(GUIDE, heading=heading)))
+    return server.run_client("env", path, "sh", "-ec", "\n".join(code_blocks(page, heading=heading)))
 
 
 def read_checks(server: Server) -> dict[str, dict[str, str]]:
@@ -200,7 +200,7 @@ def test_five_commands_survive_a_reboot_a_renewal_and_a_restore(tmp_path: Path, 
         address = ("--bootstrap-server", "broker.example.org:9092", "--topic", "orders")
         produce = java.command_line(PRODUCER, *address, "--command-config", "shop.properties")
         server.run_client(*produce, stdin="order-3\n")
-        assert "Deleted the user billing" in follow_as_client(server, "Manage users", kcat)
+        assert "Deleted the user billing" in follow_as_client(server, "", kcat, "how-to/users")
         if suite == DEBIAN_SUITE:
             check_prometheus(server, tmp_path)
 

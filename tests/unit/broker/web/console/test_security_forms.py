@@ -8,6 +8,7 @@ from urllib.parse import urlencode
 
 import pytest
 
+from odradek.broker.security.acl import PatternType
 from odradek.broker.web.console.actions.acls import create_acls
 from odradek.broker.web.console.actions.forms import FORM_CONTENT_TYPE
 from odradek.broker.web.console.actions.users import create_user
@@ -49,3 +50,24 @@ async def test_deny_that_would_match_no_client_is_not_sent(
     form = {"principal": principal, "host": host, "permission_type": "DENY", "resource_type": "CLUSTER", "ALL": "on"}
     requests = await post(create_acls, form, is_authorized=False)
     assert [each.host for sent in requests for each in sent.creations] == expected_hosts
+
+
+@pytest.mark.parametrize(
+    ("resource_type", "text", "expected"),
+    [
+        ("TOPIC", "payroll.*", [("payroll.", PatternType.PREFIXED)]),
+        ("TOPIC", "*", [("*", PatternType.LITERAL)]),
+        ("GROUP", "a b", [("a b", PatternType.LITERAL)]),
+        *(("TOPIC", text, []) for text in ("", "a,b", "*.eu", "**", "a b*", "..", "a" * 250)),
+        ("GROUP", "*-prod", []),
+    ],
+)
+async def test_trailing_star_is_a_prefix_and_other_mistakes_are_not_sent(
+    resource_type: str, text: str, expected: list[tuple[str, PatternType]]
+) -> None:
+    """DAY-04."""
+    form = {"principal": "User:a", "permission_type": "DENY", "resource_type": resource_type, "ALL": "on"}
+    requests = await post(create_acls, form | {"resource_name": text}, is_authorized=False)
+    assert [
+        (each.resource_name, each.resource_pattern_type) for sent in requests for each in sent.creations
+    ] == expected
