@@ -17,8 +17,8 @@ These APIs behave as in Apache Kafka 4.4, apart from the [documented differences
 unsupported version closes the connection, except for ApiVersions, which returns a version 0 response. The
 delegation token and voter APIs [only return errors](compatibility.md#unsupported-features).
 
-The permissions are those that the API may check if [ACLs are enabled](../how-to/users.md). Which of them a request needs
-depends on its contents, and some are alternatives. An API without permissions is open to every client.
+The permissions are those that the API may check if [ACLs are enabled](../how-to/users.md). Which of them a request
+needs depends on its contents, and some are alternatives. An API without permissions is open to every client.
 
 Odradek also serves three [APIs for mirrors](mirroring.md#apis), which it does not advertise. It advertises the two
 telemetry APIs only while a [client metrics subscription](../how-to/monitor.md#collect-client-metrics) exists.

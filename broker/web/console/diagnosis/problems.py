@@ -330,7 +330,7 @@ class Problem(Enum):
         "",
         "The ACLs page and odradek users list mark them. Add each with the intended name or prefix, and remove the "
         "old one.",
-        "The broker takes a * inside a stored name literally. A denial with such a name does not deny what it seems to.",
+        "The broker does not expand * or split lists in a stored name, so a denial with such a name has no effect.",
     )
     JWKS_FAILING = ProblemType(
         _WARNING, "JwksRefreshFailing", "Check sasl.oauthbearer.jwks.endpoint.url. The broker log has the reason."
