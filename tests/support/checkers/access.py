@@ -50,6 +50,10 @@ def find_access(config: dict[str, Any]) -> set[str]:
             producer = Producer(config | {"transactional.id": name})
             probes[f"id {name} Write"] = pool.submit(producer.init_transactions, TIMEOUT_S).result
         allowed = _produce(config) | _consume(config, visible)
+        # The client hides a denial of DescribeAcls, and crashes on one of DescribeUserScramCredentials.
+        cluster = client.describe_cluster(include_authorized_operations=True).result(TIMEOUT_S)
+        if admin.AclOperation.DESCRIBE in (cluster.authorized_operations or ()):
+            allowed.add("cluster 1 Describe")
         return allowed | {name for name, probe in probes.items() if _is_permitted(name, probe)}
 
 
@@ -94,7 +98,6 @@ def _start_admin_probes(client: admin.AdminClient, visible: set[str]) -> Iterato
         yield f"group {name} Read", partial(_check_commit, start(client.alter_consumer_group_offsets, reset))
         yield f"group {name} Delete", start(client.delete_consumer_groups, [name])
     nothing = admin.AclBindingFilter("any", None, "any", "User:nobody", None, "any", "any")
-    yield "cluster 1 Describe", partial(client.describe_user_scram_credentials().result, TIMEOUT_S)
     yield "cluster 1 Alter", start(client.delete_acls, [nothing])
 
 
