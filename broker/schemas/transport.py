@@ -23,7 +23,7 @@ class HttpTransport:
         url: The base URL, which may have a path and percent-encoded credentials.
         user_info: "user:password" for Basic authentication.
         ca_file: A PEM file with the trusted certificates. The default is the system's trust store.
-        token: A bearer token, which takes precedence over `user_info`.
+        authorization: The value of the Authorization header, which takes precedence over `user_info`.
         ssl_context: Replaces `ca_file`.
         timeout_s: See `HttpClient`.
 
@@ -37,7 +37,7 @@ class HttpTransport:
         *,
         user_info: str = "",
         ca_file: str = "",
-        token: str = "",
+        authorization: str = "",
         ssl_context: ssl.SSLContext | None = None,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
@@ -53,8 +53,8 @@ class HttpTransport:
         url_user_info, _, self._address = parts.netloc.rpartition("@")
         self._base_url = f"{parts.scheme}://{self._address}{parts.path.rstrip('/')}"
         self._headers = {"Accept": CONTENT_TYPE, "Content-Type": CONTENT_TYPE}
-        if token:
-            self._headers["Authorization"] = f"Bearer {token}"
+        if authorization:
+            self._headers["Authorization"] = authorization
         elif user_info := user_info or unquote(url_user_info):
             self._headers["Authorization"] = f"Basic {b64encode(user_info.encode()).decode()}"
         try:

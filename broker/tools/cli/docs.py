@@ -69,7 +69,9 @@ sasl.password=secret
 `sasl.oauthbearer.token.endpoint.url` names a token in a `file:`, or an endpoint that accepts client credentials.
 JWT assertions and unsecured tokens are not supported.
 
-For a schema registry, set
+The schema registry's URL is `schema.registry.url`. If that is not set and the file enables TLS, it is port 8081 of the
+first bootstrap server. An HTTPS registry on a bootstrap server's host gets the Kafka login and truststore.
+For another registry, set
 `basic.auth.user.info` to `user:password`, and `schema.registry.ssl.ca.location` to a PEM file.
 `bearer.auth.token`, `schema.registry.ssl.keystore.*` and `schema.registry.ssl.truststore.*` also work.
 Given several comma-separated URLs, `--schema-registry` uses the first registry that responds.

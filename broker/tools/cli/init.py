@@ -25,6 +25,7 @@ from odradek.broker.tools.cli.client_options import DEFAULT_HTTP_PORT
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_mutually_exclusive, has_option, option_dest
 from odradek.broker.tools.cli.output import print_lines, print_warning
+from odradek.broker.tools.cli.schema_options import DEFAULT_REGISTRY_PORT
 from odradek.broker.tools.cli.storage import format_with_users
 from odradek.broker.tools.installation.client_files import DEFAULT_MECHANISM
 from odradek.broker.web.console.formatting import format_bytes
@@ -37,7 +38,16 @@ if TYPE_CHECKING:
 DEFAULT_USER = "odradek"
 RENEWAL_DAYS = 90
 INSTALLED_UNIT = Path("/etc/systemd/system/odradek.service")
-CREATION_OPTIONS = ("port", "http-port", "user", "backup-dir", "disk-budget", "strict-retention", "ca")
+CREATION_OPTIONS = (
+    "port",
+    "http-port",
+    "user",
+    "backup-dir",
+    "disk-budget",
+    "strict-retention",
+    "schema-registry",
+    "ca",
+)
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -49,8 +59,8 @@ def run(arguments: Sequence[str]) -> int:
         parser.error("--host is required: the name or IP address at which clients reach this machine")
     if (options.key or options.ca) and not options.certificate:
         parser.error("--key and --ca require --certificate")
-    if (options.port or DEFAULT_PORT) == (options.http_port or DEFAULT_HTTP_PORT):
-        parser.error("--port and --http-port must differ")
+    if len({options.port or DEFAULT_PORT, options.http_port or DEFAULT_HTTP_PORT, options.schema_registry}) < 3:
+        parser.error("--port, --http-port and the port of --schema-registry must differ")
     if options.disk_budget and not (options.backup_dir or options.restic):
         parser.error(
             "--disk-budget requires --restic, or --backup-dir on another disk, because the logs leave no space for a "
@@ -58,7 +68,7 @@ def run(arguments: Sequence[str]) -> int:
         )
     if bool(options.restic) != bool(options.restic_password_file):
         parser.error("--restic and --restic-password-file require each other")
-    require_extras(security="odradek init")
+    require_extras(security="odradek init", **({"schemas": "the schema registry"} if options.schema_registry else {}))
     from odradek.broker.tools.installation.layout import InstallationError
 
     try:
@@ -119,6 +129,14 @@ def _build_parser() -> CommandParser:
         "producers; requires --backup-dir or --restic",
     )
     add("--strict-retention", action="store_true", help="delete records soon after they expire")
+    add(
+        "--schema-registry",
+        nargs="?",
+        const=DEFAULT_REGISTRY_PORT,
+        type=_parse_range(1024, 65535),
+        metavar="PORT",
+        help=f"enable the schema registry, with the same logins and certificate (default: {DEFAULT_REGISTRY_PORT})",
+    )
     add("--certificate", type=Path, metavar="FILE", help="use your own PEM certificate, followed by its intermediates")
     add("--key", type=Path, metavar="FILE", help="its unencrypted key, unless that is in the same file")
     add("--ca", type=Path, metavar="FILE", help="its root certificate, unless clients already trust that")
@@ -214,6 +232,7 @@ def _create(options: Namespace) -> None:
         hosts=options.host,
         port=options.port or DEFAULT_PORT,
         http_port=options.http_port or DEFAULT_HTTP_PORT,
+        registry_port=options.schema_registry,
         user=_find_user(options.user or (str(keys.stat().st_uid) if keys.exists() else None)),
         backup_dir=backup_dir,
         repository=repository,
@@ -262,6 +281,7 @@ def _describe_next_steps(installation: Installation, *, is_new: bool) -> list[st
         f"Without systemd: {program} serve {directory}/server.properties, as the user {installation.user.pw_name}",
         f"Clients:         {installation.address}",
         f"Console:         https://{installation.http_address}, as admin with the password in admin.properties",
+        *([f"Schema registry: {installation.registry_url}"] if installation.registry_url else []),
         f"Prometheus:      {directory}/prometheus/prometheus.yml",
         f"Daily backup:    {backup}",
         *_describe_backup_limit(installation),

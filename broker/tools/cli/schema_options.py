@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -10,6 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from odradek.broker.client.config import ClientConfig, parse_bootstrap_servers
+from odradek.broker.client.errors import ClientError
 from odradek.broker.schemas.formats.model import AVRO, JSON, PROTOBUF, SchemaError
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
@@ -22,17 +25,17 @@ if TYPE_CHECKING:
     from odradek.protocol.stored.schema_registry import SchemaDefinition
 
 PROPERTY_PREFIX = "schema.registry."
-DEFAULT_URL = "http://127.0.0.1:8081"
+DEFAULT_REGISTRY_PORT = 8081
 TYPES_BY_SUFFIX = {".avsc": AVRO, ".proto": PROTOBUF, ".json": JSON}
 DEFAULT_SCHEMAS = {"key": "none", "value": "latest"}
 
 
 def add_registry_option(parser: CommandParser, purpose: str, default: str | None = None) -> None:
-    """Add --schema-registry to a command's options."""
-    help_text = f"{purpose} ({DEFAULT_URL} if URL is omitted)"
-    parser.add_argument(
-        "--schema-registry", nargs="?", const=DEFAULT_URL, default=default, metavar="URL", help=help_text
+    """Add --schema-registry to a command's options. Its value is empty if the URL is omitted."""
+    help_text = (
+        f"{purpose} (default URL: that of the --command-config file, or http://127.0.0.1:{DEFAULT_REGISTRY_PORT})"
     )
+    parser.add_argument("--schema-registry", nargs="?", const="", default=default, metavar="URL", help=help_text)
 
 
 @contextmanager
@@ -44,7 +47,11 @@ def open_codec(url: str | None, properties: Mapping[str, str]) -> Iterator[Schem
     from odradek.broker.schemas.blocking import SchemaCodec
 
     try:
-        with closing(SchemaCodec(_create_transport(url, properties))) as codec:
+        try:
+            transport = _create_transport(url, properties)
+        except ClientError as error:
+            raise CommandError(error.message) from None
+        with closing(SchemaCodec(transport)) as codec:
             yield codec
     except SchemaError as error:
         raise CommandError(format_reason(error)) from None
@@ -52,19 +59,37 @@ def open_codec(url: str | None, properties: Mapping[str, str]) -> Iterator[Schem
 
 def _create_transport(urls: str, properties: Mapping[str, str]) -> HttpTransport:
     """Select the first of the comma-separated URLs that responds. Requests are not repeated, because some delete."""
+    from odradek.broker.client.security import with_security
     from odradek.broker.schemas.interfaces import RestRequest
     from odradek.broker.schemas.transport import HttpTransport
+    from odradek.config.listeners import format_local_address
+    from odradek.config.sources import find_jaas_file
 
+    if properties.get("security.protocol", "").upper().endswith("SSL") and properties.get("bootstrap.servers"):
+        broker_hosts = [host.lower() for host, _ in parse_bootstrap_servers(properties["bootstrap.servers"])]
+        default = f"https://{format_local_address(broker_hosts[0], DEFAULT_REGISTRY_PORT)}"
+    else:
+        broker_hosts, default = [], f"http://127.0.0.1:{DEFAULT_REGISTRY_PORT}"
     own = {key.removeprefix(PROPERTY_PREFIX): properties[key] for key in properties if key.startswith(PROPERTY_PREFIX)}
     login = {**properties, **own}
-    create = partial(
-        HttpTransport,
-        user_info=login.get("basic.auth.user.info", ""),
-        token=login.get("bearer.auth.token", ""),
-        ca_file=own.get("ssl.ca.location", ""),
-        ssl_context=_create_ssl_context({key: own[key] for key in own if key.startswith("ssl.")}),
-    )
-    *preferred, last = map(create, re.split(r",\s*(?=https?://)", urls))
+    user_info, token = login.get("basic.auth.user.info", ""), login.get("bearer.auth.token", "")
+    own_context = _create_ssl_context({key: own[key] for key in own if key.startswith("ssl.")})
+
+    def create(url: str) -> HttpTransport:
+        context, authorization = own_context, f"Bearer {token}" if token else ""
+        # The Kafka login is sent only over TLS, and only to a broker's host.
+        if any(re.fullmatch(rf"https://\[?{re.escape(host)}\]?(:\d+)?/?", url) for host in broker_hosts):
+            kafka = with_security(ClientConfig(), properties, find_jaas_file(os.environ))
+            if not (context or "ssl.ca.location" in own):
+                context = kafka.ssl_context
+            if kafka.sasl and not (user_info or token):
+                authorization = kafka.sasl.get_http_authorization()
+        ca_file = own.get("ssl.ca.location", "")
+        return HttpTransport(
+            url, user_info=user_info, authorization=authorization, ca_file=ca_file, ssl_context=context
+        )
+
+    *preferred, last = map(create, re.split(r",\s*(?=https?://)", urls or own.get("url") or default))
     for transport in preferred:
         with suppress(SchemaError):
             if transport.send(RestRequest("GET", "/")).status < 500:

@@ -14,13 +14,7 @@ from odradek.broker.schemas.formats.model import SCHEMA_TYPES
 from odradek.broker.tools.cli.client_options import add_property_option, load_command_properties
 from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_required, require_one_action
 from odradek.broker.tools.cli.output import print_json, print_lines
-from odradek.broker.tools.cli.schema_options import (
-    DEFAULT_URL,
-    add_registry_option,
-    format_reason,
-    open_codec,
-    read_schema,
-)
+from odradek.broker.tools.cli.schema_options import add_registry_option, format_reason, open_codec, read_schema
 
 ALLOWED_ACTIONS = {
     "subject": ("describe", "register", "check", "set-compatibility", "delete"),
@@ -59,8 +53,8 @@ def run(arguments: Sequence[str]) -> int:
 def _build_parser() -> CommandParser:
     parser = CommandParser("schemas", "List, describe, register, check and delete the schemas of a schema registry.")
     add = parser.add_argument
-    add_registry_option(parser, "registry to connect to", DEFAULT_URL)
-    add("--command-config", metavar="FILE", help="properties file with the registry's login and TLS settings")
+    add_registry_option(parser, "registry to connect to", "")
+    add("--command-config", metavar="FILE", help="client properties file with the login and TLS settings")
     add_property_option(parser)
     add("--json", action="store_true", help="print output as JSON")
     add("--list", action="store_true", help="list the subjects")

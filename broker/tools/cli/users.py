@@ -49,18 +49,18 @@ from odradek.broker.tools.installation.client_files import (
     ClientPaths,
     generate_password,
 )
-from odradek.config.listeners import format_local_address
+from odradek.config.listeners import WILDCARD_HOSTS, format_local_address
 from odradek.protocol.errors import ErrorCode
 
 DESCRIPTIONS = {
-    "create": "Create a user and its ACLs. Write NAME.properties for Java and odradek, and NAME.librdkafka.conf and "
-    "NAME.ca.pem for librdkafka. A resource name that ends with * is a prefix, and * alone matches every name.",
+    "create": "Create a user and its ACLs. Write its client files for Java, librdkafka and other libraries. "
+    "A resource name that ends with * is a prefix, and * alone matches every name.",
     "grant": "Add rights to a user. The options are those of create.",
     "revoke": "Remove rights from a user, also for open connections. Nothing is changed if the user lacks one of "
     "them, or would keep it through another ACL. ACLs do not restrict super users.",
     "list": "List the users that have a password or ACLs.",
     "delete": "Delete a user's password and ACLs, and close its connections.",
-    "set-password": "Change a user's password, and write new client files. Open connections continue.",
+    "set-password": "Change a user's password, and write new client files. Old files fail at their next login.",
 }
 PENDING_SUFFIX = ".new"
 ALLOW_EVERYONE = "allow.everyone.if.no.acl.found"
@@ -235,7 +235,7 @@ class _Users:
                 f"User:{name} already has other ACLs; keep them with `odradek users set-password`, or remove them with "
                 "`odradek users delete`"
             )
-        files = self._prepare_files(requested, paths)
+        files = self._prepare_files(paths)
         # The credential is last. Until it exists, a repeated command starts again with a new password.
         written = files.write(paths)
         acls.create_acls(self._client, requested)
@@ -299,13 +299,13 @@ class _Users:
             print_warning(warning)
 
     def set_password(self) -> None:
-        name, user_acls = self._find_user()
+        name, _ = self._find_user()
         directory, config_path = self._options.output_dir or Path(), get_config_path(self._options)
         if self._is_own(name) and config_path and not self._options.output_dir:
             paths = ClientPaths.of(Path(config_path).parent, name)  # the backup timer must not keep the old password
         else:
             paths = ClientPaths.of(directory, name)
-        files = self._prepare_files(user_acls, paths)
+        files = self._prepare_files(paths)
         # Both passwords are on disk during the change, so that an interruption cannot lock out an administrator.
         pending = Path(f"{paths.java}{PENDING_SUFFIX}")
         write_file(pending, files.format_java())
@@ -313,8 +313,8 @@ class _Users:
             alter_credentials(self._client, name, {mechanism: f"password={files.password}"}, [])
         written = files.write(paths)
         pending.unlink()
-        summary = f"Changed the password of {name}. Replace every copy of its files. Open connections continue."
-        self._report(summary, paths=written)
+        advice = "Open connections continue, but new ones fail until you restart each client with these files."
+        self._report(f"Changed the password of {name}. {advice}", paths=written)
 
     def delete(self) -> None:
         name, user_acls = self._find_user()
@@ -372,16 +372,11 @@ class _Users:
     def _is_own(self, name: str) -> bool:
         return self._client.config.sasl is not None and self._client.config.sasl.user == name
 
-    def _prepare_files(self, user_acls: AclsByResource, paths: ClientPaths) -> ClientFiles:
+    def _prepare_files(self, paths: ClientPaths) -> ClientFiles:
         """Choose a password, copy the other settings from this connection, and check that `paths` may be replaced."""
         options, config = self._options, self._client.config
         known = [options.mechanism, *self._mechanisms.get(options.name, []), config.sasl and config.sasl.mechanism]
         brokers = self._client.fetch_metadata([]).brokers.values()
-        writable = {
-            resource.resource_type
-            for resource, entries in user_acls.items()
-            if any(entry.operation in (AclOperation.WRITE, AclOperation.ALL) for entry in entries)
-        }
         previous = read_property_file(str(paths.java)) if paths.java.exists() else {}
         files = ClientFiles(
             user=options.name,
@@ -391,19 +386,32 @@ class _Users:
             mechanism=next((each for each in known if each in SCRAM_MECHANISMS), DEFAULT_MECHANISM),
             ca_pem=inline_key_stores(self._properties).get("ssl.truststore.certificates", ""),
             url=previous.get(URL_PROPERTY, ""),
-            is_producer=ResourceType.TOPIC in writable,
-            is_transactional=ResourceType.TRANSACTIONAL_ID in writable,
+            registry_url=self._find_registry(),
         )
-        if (existing := next(filter(os.path.lexists, paths), None)) and not files.replaces(previous):
-            raise CommandError(f"{existing} is not for this user and broker; move it, or pass --output-dir")
+        if existing := files.find_foreign_file(paths, previous):
+            raise CommandError(f"{existing} was not generated for this user and broker; move it, or use --output-dir")
         if config.sasl is None and config.ssl_context is None:
             print_warning("this connection is not secured, so the client files may need another address and protocol")
         paths.java.parent.mkdir(parents=True, exist_ok=True)
         return files
 
+    def _find_registry(self) -> str:
+        """Return the URLs of the built-in registry, if it has TLS and we may read the broker configs."""
+        urls = []
+        for broker in sorted(self._client.fetch_metadata([]).brokers.values()):
+            keys = ["odradek.schema.registry.listener", "odradek.http.ssl.enable"]
+            request = build_describe_configs(BROKER_RESOURCE, [str(broker.id)], keys=keys)
+            [result] = self._client.request_results(request, "results", broker=broker.id)
+            listener, has_tls = map({config.name: config.value for config in result.configs}.get, keys)
+            if listener and has_tls == "true":
+                host, _, port = listener.rpartition(":")
+                host = broker.host if host.strip("[]") in WILDCARD_HOSTS else host.strip("[]")
+                urls.append(f"https://{format_local_address(host, int(port))}")
+        return ",".join(urls)
+
     def _report(self, summary: str, user_acls: AclsByResource | None = None, paths: Sequence[Path] = ()) -> None:
         if self._options.json:
             return print_json({"user": self._options.name, "files": list(map(os.fspath, paths))})
-        labels = ("Java and odradek", "librdkafka and kcat", "Certificate authority")
+        labels = ("Java and odradek", "librdkafka and kcat", "librdkafka producers", "Environment", "CA certificate")
         print_lines([summary, *_describe_acls(user_acls or {})])
         print_lines(f"{label + ':':<23}{path}" for label, path in zip(labels, paths, strict=False))

@@ -1,9 +1,14 @@
-"""The files with which a SCRAM user connects from Java, librdkafka and the command-line tools."""
+"""The files with which a SCRAM user connects from Java, librdkafka, other libraries and the command-line tools.
+
+They do not depend on the user's ACLs, which can change without a new password.
+"""
 
 from __future__ import annotations
 
 import os
+import re
 import secrets
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,10 +21,16 @@ from odradek.broker.security.jaas import SCRAM_LOGIN_MODULE, quote_option
 
 DEFAULT_MECHANISM = "SCRAM-SHA-512"
 
-_TRANSACTION_WORKAROUND = """\
-# Without these two settings, a transaction usually hangs after a broker restart (librdkafka issue 5511).
-# Remove the first one if your librdkafka is too old to know it.
+_HEADER = "# `odradek users set-password` replaces this file. A path is relative to the client's working directory.\n"
+_PRODUCER_SETTINGS = """\
+enable.idempotence=true
+# Without this setting, a transaction hangs after a broker restart (librdkafka issue 5511).
+# Remove it for librdkafka before 2.10, which does not need it.
 metadata.recovery.strategy=none
+reconnect.backoff.max.ms=200
+"""
+_CLUSTER_PRODUCER_SETTINGS = """\
+# The same issue makes a transaction hang after a broker has left the cluster, until another connection closes.
 connections.max.idle.ms=2000
 """
 
@@ -34,12 +45,15 @@ class ClientPaths(NamedTuple):
 
     java: Path
     librdkafka: Path
+    producer: Path
+    environment: Path
     ca: Path
 
     @classmethod
     def of(cls, directory: Path, user: str) -> ClientPaths:
         """Return the paths for a user whose name contains no slash."""
-        return cls(*(directory / f"{user}.{suffix}" for suffix in ("properties", "librdkafka.conf", "ca.pem")))
+        suffixes = ("properties", "librdkafka.conf", "producer.conf", "env", "ca.pem")
+        return cls(*(directory / f"{user}.{suffix}" for suffix in suffixes))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +63,7 @@ class ClientFiles:
     Attributes:
         ca_pem: The certificates to trust. If it is empty, clients use the authorities of their system.
         url: The broker's HTTP server, which only an administrator needs.
+        registry_url: The built-in schema registry, if it is enabled.
     """
 
     user: str
@@ -58,35 +73,52 @@ class ClientFiles:
     mechanism: str = DEFAULT_MECHANISM
     ca_pem: str = ""
     url: str = ""
-    is_producer: bool = False
-    is_transactional: bool = False
+    registry_url: str = ""
 
     def format_java(self) -> str:
         """Return a Java properties file. It refers to no other file, so it can be copied anywhere."""
         login = f"username={quote_option(self.user)} password={quote_option(self.password)}"
         properties = self._get_common_properties() | {"sasl.jaas.config": f"{SCRAM_LOGIN_MODULE} required {login};"}
         if self.ca_pem:
-            properties |= {"ssl.truststore.type": "PEM", "ssl.truststore.certificates": self.ca_pem.replace("\n", " ")}
+            for prefix in ("", "schema.registry.") if self.registry_url else ("",):
+                properties[f"{prefix}ssl.truststore.type"] = "PEM"
+                properties[f"{prefix}ssl.truststore.certificates"] = self.ca_pem.replace("\n", " ")
+        if self.registry_url:
+            properties |= {"schema.registry.url": self.registry_url, "basic.auth.credentials.source": "SASL_INHERIT"}
         if self.url:
             properties[URL_PROPERTY] = self.url
         return format_properties(properties).decode()
 
     def write(self, paths: ClientPaths) -> list[Path]:
         """Create or replace the files, and return their paths. Only their owner can read those with the password."""
-        written = [_write(paths.java, self.format_java())]
         properties = self._get_common_properties() | {"sasl.username": self.user, "sasl.password": self.password}
-        if self.is_producer:
-            properties["enable.idempotence"] = "true"
-        text = "".join(f"{name}={value}\n" for name, value in properties.items())  # this format has no escapes
         if self.ca_pem:
-            text += f"# This path is relative to the client's working directory.\nssl.ca.location={paths.ca.name}\n"
-        written.append(_write(paths.librdkafka, text + (_TRANSACTION_WORKAROUND if self.is_transactional else "")))
+            properties["ssl.ca.location"] = paths.ca.name
+        common = _HEADER + "".join(f"{name}={value}\n" for name, value in properties.items())  # it has no escapes
+        producer = _PRODUCER_SETTINGS + (_CLUSTER_PRODUCER_SETTINGS if "," in self.bootstrap_servers else "")
+        variables = {f"KAFKA_{name.upper().replace('.', '_')}": value for name, value in properties.items()}
+        if self.registry_url:
+            variables["SCHEMA_REGISTRY_URL"] = self.registry_url  # librdkafka rejects unknown properties
+        written = [
+            _write(paths.java, self.format_java()),
+            _write(paths.librdkafka, common),
+            _write(paths.producer, common + producer),
+            _write(paths.environment, _HEADER + "".join(_format_variable(*each) for each in variables.items())),
+        ]
         return [*written, _write(paths.ca, self.ca_pem, 0o644)] if self.ca_pem else written
 
-    def replaces(self, properties: Mapping[str, str]) -> bool:
-        """Return whether existing Java properties are for the same user and one of the same brokers."""
+    def find_foreign_file(self, paths: ClientPaths, properties: Mapping[str, str]) -> Path | None:
+        """Return an existing file that was not generated for this user and one of these brokers.
+
+        Args:
+            properties: The contents of the existing Java file.
+        """
         addresses = set(properties.get("bootstrap.servers", "").split(",")) & set(self.bootstrap_servers.split(","))
-        return bool(addresses) and f"username={quote_option(self.user)}" in properties.get("sasl.jaas.config", "")
+        if not addresses or f"username={quote_option(self.user)}" not in properties.get("sasl.jaas.config", ""):
+            return next(filter(os.path.lexists, paths), None)
+        # Version 0.4.0 did not generate these two, so its users may have written their own.
+        existing = filter(Path.exists, (paths.producer, paths.environment))
+        return next((path for path in existing if _HEADER not in path.read_text(errors="replace")), None)
 
     def _get_common_properties(self) -> dict[str, str]:
         return {
@@ -94,6 +126,13 @@ class ClientFiles:
             "security.protocol": self.security_protocol,
             "sasl.mechanism": self.mechanism,
         }
+
+
+def _format_variable(name: str, value: str) -> str:
+    """Return a line for a shell and systemd. Docker keeps quotes in a value, so they are used only if necessary."""
+    if re.fullmatch(r"[\w@%+=:,./\[\]-]+", value):
+        return f"{name}={value}\n"
+    return f"# For docker run --env-file, remove the shell quoting from the next line.\n{name}={shlex.quote(value)}\n"
 
 
 def _write(path: Path, text: str, mode: int = 0o600) -> Path:

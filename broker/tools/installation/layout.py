@@ -57,6 +57,7 @@ class Installation:
     hosts: list[str]
     port: int
     http_port: int
+    registry_port: int | None
     user: pwd.struct_passwd
     backup_dir: Path
     repository: restic.ResticRepository | None
@@ -73,6 +74,11 @@ class Installation:
     def http_address(self) -> str:
         """The host and port of the HTTPS server."""
         return format_local_address(self.hosts[0], self.http_port)
+
+    @property
+    def registry_url(self) -> str:
+        """The URL of the schema registry, or an empty string if it is disabled."""
+        return f"https://{format_local_address(self.hosts[0], self.registry_port)}" if self.registry_port else ""
 
     def create(self, format_storage: FormatStorage) -> bool:
         """Create the files, and return False if the same command has already done so.
@@ -132,7 +138,12 @@ class Installation:
         passwords = {user: generate_password() for user in (ADMIN, METRICS_USER)}
         url = f"https://{self.http_address}"
         admin = ClientFiles(
-            user=ADMIN, password=passwords[ADMIN], bootstrap_servers=self.address, ca_pem=ca_pem, url=url
+            user=ADMIN,
+            password=passwords[ADMIN],
+            bootstrap_servers=self.address,
+            ca_pem=ca_pem,
+            url=url,
+            registry_url=self.registry_url,
         )
         write_file(staging / ADMIN_FILE, admin.format_java())
         write_file(staging / "prometheus/odradek.password", passwords[METRICS_USER])
@@ -159,6 +170,7 @@ class Installation:
             port=self.port,
             address=self.address,
             http_port=self.http_port,
+            registry_listener=f"0.0.0.0:{self.registry_port}" if self.registry_port else "",
             hosts=",".join(self.hosts),
             mechanism=DEFAULT_MECHANISM,
             admin=ADMIN,

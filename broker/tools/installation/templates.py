@@ -26,6 +26,8 @@ odradek.http.listener=0.0.0.0:{http_port}
 odradek.http.ssl.enable=true
 odradek.http.allowed.hosts={hosts}
 odradek.http.metrics.users=User:{metrics_user}
+# An address such as 0.0.0.0:8081 enables the schema registry, which also uses HTTPS and these passwords.
+odradek.schema.registry.listener={registry_listener}
 
 # Records are deleted after seven days, unless their topic has its own retention.
 log.retention.hours=168

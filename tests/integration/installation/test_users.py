@@ -62,9 +62,8 @@ def test_a_transactional_application_works_with_exactly_its_rights(server: Serve
         "READ GROUP LITERAL shop",
     }
     config = read_librdkafka_file("shop")
-    assert config["metadata.recovery.strategy"] == "none"
     assert config["sasl.password"] not in result.text + server.log.read_text()
-    assert {Path(name).stat().st_mode & 0o777 for name in ("shop.properties", "shop.librdkafka.conf")} == {0o600}
+    assert {Path(name).stat().st_mode & 0o777 for name in os.listdir() if name != "shop.ca.pem"} == {0o600}
     producer = Producer(config | {"transactional.id": "shop-1"})
     producer.init_transactions(60)
     producer.begin_transaction()
