@@ -39,7 +39,6 @@ nav:
           - how-to/flink-and-spark.md
           - how-to/schema-registry.md
           - how-to/schema-records.md
-          - how-to/enforce-schemas.md
           - how-to/work-queue.md
           - how-to/schedule-records.md
       - Deploy:

@@ -8,7 +8,8 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,8 @@ pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brok
 
 TUTORIAL = "tutorial/build-a-service"
 DOWNLOAD_TIMEOUT_S = 900
+SERVE = "odradek serve server.properties"
+CONNECT = "how-to/connect"
 SPRING_POM = """<project>
   <modelVersion>4.0.0</modelVersion>
   <parent>
@@ -126,35 +129,56 @@ def test_spring(terminal: Terminal):
     for name, language in re.findall(r"`(src/\S+\.(\w+))`", text):
         (terminal.directory / name).parent.mkdir(parents=True)
         terminal.save(name, *code_blocks(page, language))
-    with terminal.serving(), terminal.running(*code_blocks(page)) as log:
+    terminal.install_and_log_in()
+    with terminal.serving(SERVE), terminal.running("".join(code_blocks(page))) as log:
         eventually(lambda: re.search("Welcome, |BUILD ", log.read_text()), timeout_s=DOWNLOAD_TIMEOUT_S)
         assert "Welcome, alice" in log.read_text()
         assert "PartitionCount: 3" in terminal.run("odradek topics --describe --topic signups")
+
+
+@contextmanager
+def run_connect(terminal: Terminal, class_path: str) -> Iterator[str]:
+    """Follow the guide to start a worker on an installation, and yield its address."""
+    address = f"127.0.0.1:{free_port()}"
+    terminal.save("worker.properties", code_blocks(CONNECT, "properties")[0].replace("127.0.0.1:8083", address))
+    # Kafka's scripts are not Maven artifacts.
+    worker = shlex.join(["java", "-cp", class_path, "org.apache.kafka.connect.cli.ConnectDistributed"])
+    script = "".join(code_blocks(CONNECT, heading="Start a Connect")).replace("bin/connect-distributed.sh", worker)
+    terminal.install_and_log_in()
+    with terminal.serving(SERVE), terminal.running(script):
+        terminal.run(f"curl -fs --retry {TIMEOUT_S} --retry-delay 1 --retry-all-errors {address}/health")
+        yield address
+
+
+@pytest.mark.jvm
+def test_a_source_and_a_sink_deliver_with_a_generated_user(terminal: Terminal):
+    """DAY-07"""
+    terminal.save("source", "a\nb\n")
+    (terminal.directory / "plugins").mkdir()
+    with run_connect(terminal, java.PREVIOUS_CLASSPATH_FILE.read_text().strip()) as address:  # it has the connectors
+        for name, key in (("source", "topic"), ("sink", "topics")):
+            config = {"connector.class": f"FileStream{name.title()}Connector", "file": name, key: "shop.lines"}
+            terminal.run(f"curl -fsS -X PUT {address}/connectors/{name}/config --json '{json.dumps(config)}'")
+        sink = terminal.directory / "sink"
+        eventually(lambda: sink.exists() and sink.read_text() == "a\nb\n", timeout_s=TIMEOUT_S)
+        # Connect uses its admin client to list the offsets of a sink.
+        terminal.run(f"curl -f {address}/connectors/sink/offsets")
 
 
 @pytest.mark.full
 @pytest.mark.jvm
 @pytest.mark.timeout(DOWNLOAD_TIMEOUT_S)
 def test_debezium(terminal: Terminal):
-    page, rest_port = "how-to/connect", str(free_port())
-    install, start, register = code_blocks(page)
+    install, *_, register = code_blocks(CONNECT)
     terminal.run(install, timeout_s=DOWNLOAD_TIMEOUT_S)
-    terminal.save("worker.properties", code_blocks(page, "properties")[0].replace("8083", rest_port))
-    # Kafka's scripts are not Maven artifacts, and the connectors on the classpath belong to the previous release.
-    jars = [
-        jar for jar in java.CLASSPATH_FILE.read_text().strip().split(":") if not re.search("connect-(file|mirror)", jar)
-    ]
-    worker = shlex.join(["java", "-cp", ":".join(jars), "org.apache.kafka.connect.cli.ConnectDistributed"])
-    with (
-        closing(Postgres({"wal_level": "logical"})) as postgres,
-        terminal.serving(),
-        terminal.running(start.replace("bin/connect-distributed.sh", worker)),
-    ):
+    # The connectors on the classpath belong to the previous release.
+    jars = java.CLASSPATH_FILE.read_text().strip().split(":")
+    class_path = ":".join(jar for jar in jars if not re.search("connect-(file|mirror)", jar))
+    with closing(Postgres({"wal_level": "logical"})) as postgres, run_connect(terminal, class_path) as address:
         postgres.start()
         postgres.query("CREATE USER postgres SUPERUSER REPLICATION")
-        postgres.query(*code_blocks(page, "sql"))
-        terminal.run(f"curl -fs --retry {TIMEOUT_S} --retry-delay 1 --retry-all-errors 127.0.0.1:{rest_port}/health")
-        register = register.replace(":8083", f":{rest_port}").replace('"5432"', f'"{postgres.port}"')
+        postgres.query(*code_blocks(CONNECT, "sql"))
+        register = register.replace("127.0.0.1:8083", address).replace('"5432"', f'"{postgres.port}"')
         assert '"after":{"id":1,"name":"Alice"}' in terminal.run(register)
         postgres.query("UPDATE customers SET name = 'Bob'; DELETE FROM customers")
         events = terminal.run("odradek consume shop.public.customers -n 3").splitlines()

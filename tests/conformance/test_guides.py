@@ -170,21 +170,26 @@ def test_unblock_scheduled_partition(terminal: Terminal):
 
 def test_schemas(terminal: Terminal):
     registry, records = "how-to/schema-registry", "how-to/schema-records"
-    terminal.save("example.py", code_blocks(registry, "python")[0])
+    terminal.save("sales.py", code_blocks(registry, "python")[0])
     schemas = code_blocks(records, "json") + code_blocks(records, "protobuf")
     for name, schema in zip(("order.avsc", "address.proto", "customer.proto"), schemas, strict=True):
         terminal.save(name, schema)
     consume, expected = code_blocks(records, heading="Consume records")[0].removeprefix("$ ").split("\n", 1)
-    with terminal.serving("odradek serve --schema-registry"):
-        terminal.run(PRODUCE_ORDERS)  # the tutorials leave records without a schema
-        assert terminal.run("python example.py") == "{'total': 10}\n"
-        responses = terminal.follow(registry, "Change a schema", "Delete a subject", "Migrate")
-        assert "version 2" in responses and '{"id":1042,' in responses and "error_code" not in responses
-        terminal.follow(records, "Produce records", "Check a schema")
+    terminal.install_and_log_in(*code_blocks(registry, "properties"))
+    terminal.save("registry.properties", "schema.registry.url=https://127.0.0.1:8081\n")  # it is not the default port
+    with terminal.serving(SERVE):
+        terminal.run("cat registry.properties >> admin.properties")
+        assert terminal.follow(registry, "Produce and consume").endswith("{'total': 10}\n")
+        assert "version 2" in terminal.follow(registry, "Change a schema", "Delete a subject")
+        terminal.follow(records, "Produce records", "Enforce schemas")
         assert terminal.run(f"{consume} --max-messages 1") == expected
-        terminal.follow("how-to/enforce-schemas")
-        error = terminal.run("echo text | odradek produce --topic invoices", status=1)
-        assert code_blocks("how-to/enforce-schemas", "")[0].splitlines()[0] in error
+        assert "schema validation" in terminal.run("echo text | odradek produce invoices", status=1)
+
+
+def test_schema_import(terminal: Terminal):
+    with terminal.serving("odradek serve --schema-registry"):
+        responses = terminal.follow("reference/schema-registry", "Import schemas")
+        assert '{"id":1042,' in responses and "error_code" not in responses
 
 
 def test_move(terminal: Terminal, tmp_path: Path):

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from odradek._files import write_file
 from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import BrokerNode
 from odradek.broker.client.config import URL_PROPERTY
 from odradek.broker.client.errors import AuthenticationError, ResponseError
 from odradek.broker.client.requests import BROKER_RESOURCE, build_describe_configs
@@ -386,7 +387,8 @@ class _Users:
             mechanism=next((each for each in known if each in SCRAM_MECHANISMS), DEFAULT_MECHANISM),
             ca_pem=inline_key_stores(self._properties).get("ssl.truststore.certificates", ""),
             url=previous.get(URL_PROPERTY, ""),
-            registry_url=self._find_registry(),
+            # In a cluster, the request could wait for a broker that has just failed.
+            registry_url=self._find_registry(*brokers) if len(brokers) == 1 else "",
         )
         if existing := files.find_foreign_file(paths, previous):
             raise CommandError(f"{existing} was not generated for this user and broker; move it, or use --output-dir")
@@ -395,19 +397,17 @@ class _Users:
         paths.java.parent.mkdir(parents=True, exist_ok=True)
         return files
 
-    def _find_registry(self) -> str:
-        """Return the URLs of the built-in registry, if it has TLS and we may read the broker configs."""
-        urls = []
-        for broker in sorted(self._client.fetch_metadata([]).brokers.values()):
-            keys = ["odradek.schema.registry.listener", "odradek.http.ssl.enable"]
-            request = build_describe_configs(BROKER_RESOURCE, [str(broker.id)], keys=keys)
-            [result] = self._client.request_results(request, "results", broker=broker.id)
-            listener, has_tls = map({config.name: config.value for config in result.configs}.get, keys)
-            if listener and has_tls == "true":
-                host, _, port = listener.rpartition(":")
-                host = broker.host if host.strip("[]") in WILDCARD_HOSTS else host.strip("[]")
-                urls.append(f"https://{format_local_address(host, int(port))}")
-        return ",".join(urls)
+    def _find_registry(self, broker: BrokerNode) -> str:
+        """Return the URL of the built-in registry, if it has TLS and the caller may read the broker's configs."""
+        keys = ["odradek.schema.registry.listener", "odradek.http.ssl.enable"]
+        request = build_describe_configs(BROKER_RESOURCE, [str(broker.id)], keys=keys)
+        [result] = self._client.request_results(request, "results", broker=broker.id)
+        listener, has_tls = map({config.name: config.value for config in result.configs}.get, keys)
+        if not listener or has_tls != "true":
+            return ""
+        host, _, port = listener.rpartition(":")
+        host = broker.host if host.strip("[]") in WILDCARD_HOSTS else host.strip("[]")
+        return f"https://{format_local_address(host, int(port))}"
 
     def _report(self, summary: str, user_acls: AclsByResource | None = None, paths: Sequence[Path] = ()) -> None:
         if self._options.json:

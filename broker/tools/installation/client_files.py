@@ -97,8 +97,9 @@ class ClientFiles:
         common = _HEADER + "".join(f"{name}={value}\n" for name, value in properties.items())  # it has no escapes
         producer = _PRODUCER_SETTINGS + (_CLUSTER_PRODUCER_SETTINGS if "," in self.bootstrap_servers else "")
         variables = {f"KAFKA_{name.upper().replace('.', '_')}": value for name, value in properties.items()}
-        if self.registry_url:
-            variables["SCHEMA_REGISTRY_URL"] = self.registry_url  # librdkafka rejects unknown properties
+        if self.registry_url:  # librdkafka rejects unknown properties, so its files cannot have these
+            variables["SCHEMA_REGISTRY_URL"] = self.registry_url
+            variables["SCHEMA_REGISTRY_USER_INFO"] = f"{self.user}:{self.password}"
         written = [
             _write(paths.java, self.format_java()),
             _write(paths.librdkafka, common),

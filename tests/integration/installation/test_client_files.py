@@ -20,10 +20,11 @@ from kafka import KafkaConsumer, KafkaProducer
 
 from odradek.broker.tools.cli.client_options import read_property_file
 from odradek.broker.tools.installation.client_files import ClientFiles, ClientPaths
+from tests.integration.installation.conftest import Server
 from tests.support.checkers.guides import Terminal
 from tests.support.clients.client_host import ClientHost
 from tests.support.clients.raw_client import eventually
-from tests.support.runner.prerequisites import find_program
+from tests.support.runner.prerequisites import require_program
 from tests.support.runner.sweeps import IS_FULL_SIZE, SEED, sized
 
 pytestmark = pytest.mark.single_node("starts its own broker")
@@ -132,7 +133,7 @@ def start_java(topic: str, receive: Callable[[str], None]) -> Client:
 
 def start_kcat(topic: str, receive: Callable[[str], None]) -> Client:
     """kcat buffers its input, so each record has its own producer. Without -E, it exits when the broker stops."""
-    kcat = [find_program("kcat", target="kcat"), "-F", "app.librdkafka.conf", "-E"]
+    kcat = [require_program("kcat", package="kcat"), "-F", "app.librdkafka.conf", "-E"]
     options = ["-u", "-X", "auto.offset.reset=earliest", "-G", topic, topic]
     consumer = subprocess.Popen([*kcat, *options], stdout=subprocess.PIPE, text=True)
     reader = Thread(target=lambda: [receive(line.strip()) for line in consumer.stdout], daemon=True)
@@ -253,6 +254,13 @@ def test_clients_survive_pauses_a_restart_and_a_password_change(tmp_path: Path) 
         assert Counter(workload.received) == Counter(map(str, range(workload.count))), topic
         assert max_s < MAX_LATENCY_S and (topic != "transactions" or after_pause_s < 0.2), topic
     assert recovery_s < 20  # a transaction that hangs resumes only when another connection closes
+
+
+@pytest.mark.parametrize("suffix", ["env", "producer.conf"])
+def test_a_file_that_the_user_wrote_is_kept(server: Server, suffix: str) -> None:
+    server.run("users", "create", user := f"own-{suffix}")
+    (path := Path(f"{user}.{suffix}")).write_text("SECRET=1\n")
+    assert server.run("users", "set-password", user).code == 1 and path.read_text() == "SECRET=1\n"
 
 
 @pytest.mark.parametrize("password", ["0a1b", "a 'b' \"c\" $HOME `d` \\ #é~"])

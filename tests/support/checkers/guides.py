@@ -148,8 +148,6 @@ class Terminal:
                 rf"odradek (?:{clients}|cluster describe) (?!.*--bootstrap-server)",
                 r"\g<0>--bootstrap-server 127.0.0.1:9092 ",
             ),
-            (r"odradek schemas ", r"\g<0>--schema-registry "),
-            (r"--schema-registry(?! http)", r"\g<0> http://127.0.0.1:8081"),
             (r"broker\.example\.\w+|0\.0\.0\.0", "127.0.0.1"),
         ):
             text = re.sub(pattern, replacement, text)

@@ -41,7 +41,7 @@ FOREIGN_NAME = re.compile(
     # Configs of Kafka Connect
     | \w+.storage.topic | value.converter.schemas.enable
     # Values of the Helm chart, names in PostgreSQL, other programs, and file names
-    | cluster.cache.size | odradek.wal | odradek_test_ | kafka_exporter | kafka_2
+    | cluster.cache.size | odradek.wal | odradek_test_ | kafka_exporter | spring.config.import | kafka_2
     | .+\.(conf|json|md|pem|properties|py|ya?ml) | broker.example.org | kafka_cleanshutdown
     """,
     re.VERBOSE,

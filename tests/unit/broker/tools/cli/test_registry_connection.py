@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.tools.cli import schema_options
+from odradek.broker.tools.installation.client_files import ClientFiles
 from odradek.testing.certificates import CertificateAuthority
 from tests.support.clients import cli
 
@@ -18,7 +20,7 @@ TRUSTSTORE = ("ssl.truststore.type=PEM", "ssl.truststore.location=ca.pem")
 
 class EchoAuthorization(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        body = json.dumps([self.headers["Authorization"]]).encode()
+        body = json.dumps([self.headers.get("Authorization", "none")]).encode()
         self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
 
 
@@ -52,3 +54,20 @@ def test_first_reachable_url_gets_the_certificate_and_token(url: str, trust: lis
 @pytest.mark.parametrize("settings", [KEYSTORE, TRUSTSTORE, [*KEYSTORE, *TRUSTSTORE, "ssl.crl.location=crl.pem"]])
 def test_missing_or_unknown_tls_setting_fails(url: str, settings: list[str]) -> None:
     assert "registry" in cli.run_expecting_error(*list_subjects(url, *settings))
+
+
+@pytest.mark.parametrize(("broker", "expected"), [("127.0.0.1:9092", "Basic YTpi\n"), ("other:9092", "none\n")])
+def test_only_the_host_of_a_broker_gets_the_kafka_login(url: str, broker: str, expected: str) -> None:
+    Path("a.properties").write_text(ClientFiles(user="a", password="b", bootstrap_servers=broker).format_java())
+    stores = [f"-Xschema.registry.{setting}" for setting in (*KEYSTORE, *TRUSTSTORE)]
+    assert cli.run("schemas", "list", f"--schema-registry={url}", "--command-config=a.properties", *stores) == expected
+
+
+def test_a_file_from_before_the_registry_was_enabled_selects_the_default_port(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """DAY-09"""
+    monkeypatch.setattr(schema_options, "DEFAULT_REGISTRY_PORT", int(url.rpartition(":")[2]))
+    files = ClientFiles(user="a", password="b", bootstrap_servers="127.0.0.1:9092", ca_pem=Path("ca.pem").read_text())
+    Path("a.properties").write_text(files.format_java() + "\n".join(KEYSTORE))
+    assert cli.run("schemas", "list", "--command-config=a.properties") == "Basic YTpi\n"
