@@ -50,8 +50,11 @@ IS_SUPPORTED := sys.version_info >= (3, 11) and sys.implementation.name == "cpyt
 HAS_WHEELS := sys.version_info < (3, 15) and "t" not in sys.abiflags
 HAS_VENV := __import__("ensurepip")
 PYTHON ?= $(shell for condition in '$(HAS_WHEELS) and $(HAS_VENV)' '$(HAS_VENV)' True; do \
-	for p in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do \
+	for p in $(SYSTEM_PYTHON) python3 python3.15 python3.14 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not ($(IS_SUPPORTED) and '"$$condition))" >/dev/null 2>&1 && { echo $$p; exit; }; done; done)
+NO_PYTHON := odradek: Python 3.11 or newer not found; on Debian, run: sudo apt-get install gcc python3-dev python3-venv
+FIND_PYTHON = python="$(PYTHON)"; test -n "$$python" || { echo "$(NO_PYTHON)" >&2; exit 1; }
+PREFIX ?= /usr/local
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 INSTALL := $(BIN)/python scripts/install_requirements.py
 # The hash seed determines the order of sets of strings, and so the order of events in a simulation.
@@ -90,11 +93,12 @@ endif
 .PHONY: help run demo setup dev compile fmt lint lint-workflows test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
 	test-kafka test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python node dist classpaths \
-	test-first-run newest-python compose
+	test-first-run newest-python compose install rollback uninstall FORCE
 
 define HELP
 make run [ARGS=...]     start the broker on 127.0.0.1:9092, with its data in ./data
 make demo [ARGS=...]    start a throwaway broker with a small live shop to explore in the console
+sudo make install       install or upgrade the odradek command in $(PREFIX); also rollback and uninstall
 make test               check every feature quickly; needs only Python
 make test-one T=...     run one directory, file or test; SEED=... sets the seed
 make fmt                format the code and apply automatic fixes
@@ -135,8 +139,9 @@ help:
 
 # --- set-up ---------------------------------------------------------------------------------------------------------
 
-# Recreate the environment when a lock file changes, so that no unpinned package remains.
-$(RUNTIME_STAMP): $(wildcard requirements/*.lock)
+# Recreate the environment when a lock file changes, so that no unpinned package remains, or when its Python is removed.
+$(RUNTIME_STAMP): $(wildcard requirements/*.lock) $(if $(realpath $(BIN)/python),,FORCE)
+FORCE:
 $(PROJECT_STAMP): $(RUNTIME_STAMP) pyproject.toml
 $(TOOL_STAMPS): $(RUNTIME_STAMP) | $(PROJECT_STAMP)
 $(DEV_STAMP): $(BUILD_STAMP) $(TEST_STAMP)
@@ -144,8 +149,7 @@ $(DEV_STAMP): $(BUILD_STAMP) $(TEST_STAMP)
 # A make in another terminal may be installing too. Take a lock, and then check again whether the stamp is out of date.
 ifndef HOLDS_VENV_LOCK
 $(RUNTIME_STAMP) $(PROJECT_STAMP) $(TOOL_STAMPS):
-	@python="$(PYTHON)"; \
-	test -n "$$python" || { echo "Python 3.11 or newer not found; use make PYTHON=/path/to/python3" >&2; exit 1; }; \
+	@$(FIND_PYTHON); python=$$($$python scripts/build_tools.py) && \
 	exec $$python scripts/with_lock.py build/venv.lock $(MAKE) --silent HOLDS_VENV_LOCK=1 PYTHON="$$python" $@
 # After Ctrl-C, make would otherwise delete a stamp that the other make has created meanwhile.
 .PRECIOUS: $(RUNTIME_STAMP) $(PROJECT_STAMP) $(TOOL_STAMPS)
@@ -230,6 +234,11 @@ demo: $(PROJECT_STAMP)
 
 run-cluster: $(PROJECT_STAMP)
 	@exec $(BIN)/python scripts/with_background_build.py $(BIN)/python scripts/run_cluster.py $(ARGS)
+
+# A service's user may be unable to run another interpreter on PATH, such as one from pyenv.
+install: SYSTEM_PYTHON := /usr/bin/python3
+install rollback uninstall:
+	@$(FIND_PYTHON); exec $$python -B scripts/install.py $@ "$(PREFIX)" $(if $(filter-out 0,$(PURE)),--pure)
 
 # --- checks ---------------------------------------------------------------------------------------------------------
 

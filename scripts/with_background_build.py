@@ -18,19 +18,6 @@ def report(message: str) -> None:
     os.write(sys.stderr.fileno(), f"odradek: {message}\n".encode())
 
 
-def find_missing_build_tool() -> str | None:
-    """Return the name of a missing prerequisite. Unlike setup.py, this does not spend time on a trial compilation."""
-    import shutil
-    import sysconfig
-
-    compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
-    if not shutil.which(compiler):
-        return f"a C compiler ({compiler})"
-    if not os.path.exists(f"{sysconfig.get_path('include')}/Python.h"):
-        return "Python's headers (Debian: python3-dev)"
-    return None
-
-
 def start_build() -> None:
     """Start the build in a process that watches a pipe, which closes however the command exits."""
     read_end, write_end = os.pipe()
@@ -71,8 +58,10 @@ def build(pipe: int) -> NoReturn:
 
 if __name__ == "__main__":
     if not _compiled.is_disabled() and not _compiled.is_compiled():
-        if missing := find_missing_build_tool():
-            report(f"running from source, which is slower; compiling needs {missing}")
+        from build_tools import find_missing_compiler_packages
+
+        if missing := find_missing_compiler_packages():
+            report(f"running from source, which is slower; compiling needs the packages {' and '.join(missing)}")
         else:
             report("this start is slower; the next will be compiled, after a background build of a few minutes")
             start_build()

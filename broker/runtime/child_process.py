@@ -35,6 +35,8 @@ def spawn_child(
     # The child must import the same code as the broker, whether installed or run from source.
     environment = {**environment, "PYTHONPATH": os.pathsep.join(sys.path)}
     with child_socket:
+        if not os.path.exists(sys.executable):  # noqa: TID251
+            raise FileNotFoundError(f"{sys.executable} has been removed; install Odradek again, and restart the broker")
         fd = child_socket.fileno()
         return subprocess.Popen([*command, str(os.getpid())], stdin=fd, stdout=fd, env=environment)  # noqa: TID251
 

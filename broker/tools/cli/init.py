@@ -6,7 +6,6 @@ import os
 import pwd
 import re
 import shlex
-import shutil
 import socket
 import subprocess
 import sys
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from odradek._extras import require_extras
+from odradek._program import format_program, get_program
 from odradek.broker.client.config import DEFAULT_PORT
 from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.broker.tools.cli.client_options import DEFAULT_HTTP_PORT
@@ -33,11 +33,11 @@ from odradek.config.listeners import WILDCARD_HOSTS, is_loopback
 
 if TYPE_CHECKING:
     from odradek._certificates import Identity
+    from odradek.broker.tools.installation.certificates import BrokerCertificate
     from odradek.broker.tools.installation.layout import Installation
 
 DEFAULT_USER = "odradek"
 RENEWAL_DAYS = 90
-INSTALLED_UNIT = Path("/etc/systemd/system/odradek.service")
 CREATION_OPTIONS = (
     "port",
     "http-port",
@@ -55,22 +55,21 @@ def run(arguments: Sequence[str]) -> int:
     parser = _build_parser()
     options = parser.parse_args(arguments)
     check_mutually_exclusive(parser, options, "renew", *CREATION_OPTIONS, "restic")
+    require_extras(security="odradek init")
+    from odradek.broker.tools.installation.layout import InstallationError, read_options
+
     if options.renew is None and not options.host:
-        parser.error("--host is required: the name or IP address at which clients reach this machine")
+        if (stored := read_options(options.directory)) is None:
+            parser.error("--host is required: the name or IP address at which clients reach this machine")
+        options = parser.parse_args([*stored, *arguments])
     if (options.key or options.ca) and not options.certificate:
         parser.error("--key and --ca require --certificate")
     if len({options.port or DEFAULT_PORT, options.http_port or DEFAULT_HTTP_PORT, options.schema_registry}) < 3:
         parser.error("--port, --http-port and the port of --schema-registry must differ")
-    if options.disk_budget and not (options.backup_dir or options.restic):
-        parser.error(
-            "--disk-budget requires --restic, or --backup-dir on another disk, because the logs leave no space for a "
-            "backup"
-        )
     if bool(options.restic) != bool(options.restic_password_file):
         parser.error("--restic and --restic-password-file require each other")
-    require_extras(security="odradek init", **({"schemas": "the schema registry"} if options.schema_registry else {}))
-    from odradek.broker.tools.installation.layout import InstallationError
-
+    if options.schema_registry:
+        require_extras(schemas="the schema registry")
     try:
         (_create if options.renew is None else _renew)(options)
     except (InstallationError, InvalidSslConfig) as error:
@@ -83,7 +82,7 @@ def _build_parser() -> CommandParser:
         "init",
         "Create a single node with TLS, passwords, ACLs, a systemd service, a daily backup and a Prometheus config. "
         "The command writes only inside DIR, which must be new or empty, and prints the remaining steps. "
-        "If you repeat it, it only updates the backup units, and can add --restic.",
+        "For an existing installation, it needs no options, only updates the units, and can add --restic.",
     )
     add = parser.add_argument
     add("directory", type=_parse_path, metavar="DIR", help="the directory for the config, the secrets and the data")
@@ -205,27 +204,26 @@ def _find_user(name: str | None) -> pwd.struct_passwd:
 
 
 def _create(options: Namespace) -> None:
-    from odradek.broker.tools.installation import certificates
-    from odradek.broker.tools.installation.layout import Installation
+    from odradek.broker.tools.installation.layout import CONFIG_FILE, Installation
     from odradek.broker.tools.installation.restic import ResticRepository
 
     backup_dir, repository = options.backup_dir or options.directory / "backups", None
     if options.restic:
         repository = ResticRepository(options.restic, options.restic_password_file)
-        backup_dir = Path(options.restic) if options.restic.startswith("/") else options.directory / "backups"
         if Path(options.restic).is_relative_to(options.directory):
             raise CommandError(f"the restic repository must be outside {options.directory}")
         if fault := repository.find_fault():
             raise CommandError(fault)
+    if repository := repository or ResticRepository.load(options.directory):
+        backup_dir = Path(repository.location) if repository.location.startswith("/") else options.directory / "backups"
     if (options.directory / "data").is_relative_to(backup_dir):
         raise CommandError(f"{backup_dir} must not contain the data, because the broker is denied access to it")
+    if options.disk_budget and not (options.backup_dir or repository):
+        raise CommandError(
+            "--disk-budget requires --restic, or --backup-dir on another disk, because the logs leave no space for a "
+            "backup"
+        )
     keys = options.directory / "tls"  # a repeated command keeps their owner as the service's user
-    if options.certificate is None:
-        certificate = certificates.issue_certificate(options.host)
-    else:
-        identity = certificates.load_identity(options.certificate, options.key or options.certificate)
-        certificate = certificates.BrokerCertificate(identity, certificates.load_authorities(options.ca))
-        certificates.check_certificate(identity, certificate.ca_pem, options.host)
     installation = Installation(
         directory=options.directory,
         options=_format_options(options),
@@ -236,31 +234,57 @@ def _create(options: Namespace) -> None:
         user=_find_user(options.user or (str(keys.stat().st_uid) if keys.exists() else None)),
         backup_dir=backup_dir,
         repository=repository,
-        certificate=certificate,
+        has_authority=options.certificate is None,
         disk_budget_percent=options.disk_budget or -1,
         is_retention_strict=options.strict_retention,
     )
-    is_new = installation.create(lambda path, passwords: format_with_users(str(path), DEFAULT_MECHANISM, passwords))
-    if installation.update_backup():
-        print_lines(["Updated the backup units. Copy them and run `sudo systemctl daemon-reload`."])
-    print_lines(_describe_next_steps(installation, is_new=is_new))
+    if is_new := not (options.directory / CONFIG_FILE).exists():
+        installation.create(
+            _obtain_certificate(options),
+            lambda path, passwords: format_with_users(str(path), DEFAULT_MECHANISM, passwords),
+        )
+    has_changed = installation.update()
+    print_lines(_describe_next_steps(installation) if is_new else _describe_update(installation, has_changed))
     sys.stdout.flush()
     for warning in _check_installation(installation):
         print_warning(warning)
 
 
-def _format_options(options: Namespace) -> str:
+def _obtain_certificate(options: Namespace) -> BrokerCertificate:
+    from odradek.broker.tools.installation import certificates
+
+    if options.certificate is None:
+        return certificates.issue_certificate(options.host)
+    identity = certificates.load_identity(options.certificate, options.key or options.certificate)
+    certificate = certificates.BrokerCertificate(identity, certificates.load_authorities(options.ca))
+    certificates.check_certificate(identity, certificate.ca_pem, options.host)
+    return certificate
+
+
+def _format_options(options: Namespace) -> list[str]:
     words = [f"--host={host}" for host in options.host]
     for name in (*CREATION_OPTIONS, "certificate", "key"):
         if has_option(options, name):
             value = getattr(options, option_dest(name))
             words.append(f"--{name}" if value is True else f"--{name}={value}")
-    return ascii(shlex.join(words))[1:-1]
+    return words
 
 
-def _describe_next_steps(installation: Installation, *, is_new: bool) -> list[str]:
+def _describe_update(installation: Installation, has_changed: bool) -> list[str]:
     directory = installation.directory
-    program = "odradek" if shutil.which("odradek") else shlex.join([sys.executable, "-m", "odradek"])
+    return [
+        f"The installation in {directory} already exists. " + ("Updated its units." if has_changed else "No change."),
+        "",
+        "To use its units, run:",
+        "",
+        f"    sudo cp --backup {directory}/systemd/* /etc/systemd/system/",
+        "    sudo systemctl daemon-reload",
+    ]
+
+
+def _describe_next_steps(installation: Installation) -> list[str]:
+    directory = installation.directory
+    program = format_program()
     sudo = "sudo " if installation.user.pw_uid != os.geteuid() else ""
     login = f"--command-config {directory}/admin.properties"
     backup = f"{installation.backup_dir}/odradek.tar"
@@ -269,7 +293,7 @@ def _describe_next_steps(installation: Installation, *, is_new: bool) -> list[st
         backup = f"{sudo}{directory}/restic/run snapshots (add any credentials to that script first)"
         advice = "Keep the repository's password and credentials on another machine. A restore needs them."
     return [
-        f"Created an installation in {directory}." if is_new else f"The installation in {directory} already exists.",
+        f"Created an installation in {directory}.",
         "",
         "Start the service, take the first backup, and add a user for your application:",
         "",
@@ -302,7 +326,7 @@ def _describe_backup_limit(installation: Installation) -> Iterator[str]:
 
 def _check_installation(installation: Installation) -> Iterator[str]:
     """Yield a warning for each fault of this machine that would make the next steps fail."""
-    from odradek.broker.tools.installation.layout import CONFIG_FILE, PROGRAM
+    from odradek.broker.tools.installation.layout import CONFIG_FILE, UNIT_DIR
 
     user, host = installation.user, installation.hosts[0]
 
@@ -315,15 +339,18 @@ def _check_installation(installation: Installation) -> Iterator[str]:
             return False
         return not result.returncode
 
-    if not succeeds(*PROGRAM, "--version"):
-        yield f"the user {user.pw_name} cannot run {shlex.join(PROGRAM)}; install Odradek where every user can read it"
+    if not succeeds(*get_program(), "--version"):
+        yield f"the user {user.pw_name} cannot run {shlex.join(get_program())}; install it with `sudo make install`"
     if not succeeds("test", "-r", str(installation.directory / CONFIG_FILE)):
         yield f"the user {user.pw_name} cannot enter {installation.directory} or one of its parent directories"
     elif not succeeds("test", "-w", f"{installation.backup_dir}/."):
         yield f"backups will fail until you run: sudo install -d -m 700 -o {user.pw_name} {installation.backup_dir}"
     with suppress(OSError):
-        if f" {installation.directory}/" not in INSTALLED_UNIT.read_text(errors="replace"):
-            yield f"{INSTALLED_UNIT} serves another directory; to keep that service, rename the new units first"
+        if f" {installation.directory}/" not in (unit := UNIT_DIR / "odradek.service").read_text(errors="replace"):
+            yield f"{unit} serves another directory; to keep that service, rename the new units first"
+        else:
+            for name, line in installation.find_custom_settings():
+                yield f"only the installed {name} has {line}; to keep that, add it with `sudo systemctl edit {name}`"
     with suppress(OSError):
         devices = {path.stat().st_dev for path in (installation.backup_dir, installation.directory / "data")}
         if installation.disk_budget_percent > 0 and len(devices) == 1 and not installation.repository:

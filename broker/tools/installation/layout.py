@@ -9,15 +9,16 @@ from __future__ import annotations
 import fcntl  # noqa: TID251 - the portable lock needs a writable file, and this locks a directory
 import os
 import pwd
+import re
 import shlex
 import shutil
-import sys
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from odradek._files import sync_directory, write_file
+from odradek._program import get_program
 from odradek.broker.tools.installation import restic, templates
 from odradek.broker.tools.installation.certificates import AUTHORITY_FILE, KEYSTORE_FILE, BrokerCertificate
 from odradek.broker.tools.installation.client_files import DEFAULT_MECHANISM, ClientFiles, generate_password
@@ -27,9 +28,9 @@ from odradek.config.loader import INIT_HEADER
 ADMIN, METRICS_USER = "admin", "prometheus"
 CONFIG_FILE, ADMIN_FILE, CA_FILE = "server.properties", "admin.properties", "ca.pem"
 STAGING_DIR = ".init"
+UNIT_DIR = Path("/etc/systemd/system")
 SERVICE_ENTRIES = (CONFIG_FILE, ADMIN_FILE, "backups", "data", "tls")
 """The entries that belong to the service's user. That user cannot change the others, such as the unit files."""
-PROGRAM = (sys.executable, "-P", "-m", "odradek")
 
 FormatStorage = Callable[[Path, dict[str, str]], None]
 """Formats the log directories of a config file, and creates SCRAM users from passwords by user name."""
@@ -39,9 +40,17 @@ class InstallationError(Exception):
     """The installation cannot be created or changed. The message is one line."""
 
 
+def read_options(directory: Path) -> list[str] | None:
+    """Return the command-line options that created an installation, or None if the directory has none."""
+    with suppress(FileNotFoundError, ValueError), (directory / CONFIG_FILE).open("rb") as file:
+        if (header := file.readline().decode("unicode_escape")).startswith(INIT_HEADER):
+            return shlex.split(header.removeprefix(INIT_HEADER))
+    return None
+
+
 @dataclass(frozen=True, kw_only=True)
 class Installation:
-    """The settings of a new installation.
+    """The settings of an installation.
 
     Attributes:
         directory: An absolute path that needs no quoting, as is `backup_dir`.
@@ -49,11 +58,12 @@ class Installation:
         hosts: The names in the certificate. The first one is advertised.
         user: The service's user.
         backup_dir: Holds the archive, or is the restic repository if that is local.
+        has_authority: Whether the installation issues its own certificate.
         disk_budget_percent: -1 for no disk budget.
     """
 
     directory: Path
-    options: str
+    options: list[str]
     hosts: list[str]
     port: int
     http_port: int
@@ -61,7 +71,7 @@ class Installation:
     user: pwd.struct_passwd
     backup_dir: Path
     repository: restic.ResticRepository | None
-    certificate: BrokerCertificate
+    has_authority: bool
     disk_budget_percent: int
     is_retention_strict: bool
 
@@ -80,8 +90,8 @@ class Installation:
         """The URL of the schema registry, or an empty string if it is disabled."""
         return f"https://{format_local_address(self.hosts[0], self.registry_port)}" if self.registry_port else ""
 
-    def create(self, format_storage: FormatStorage) -> bool:
-        """Create the files, and return False if the same command has already done so.
+    def create(self, certificate: BrokerCertificate, format_storage: FormatStorage) -> None:
+        """Create the files, or finish an interrupted command.
 
         Raises:
             InstallationError: The directory has other contents, or another command is using it.
@@ -100,34 +110,21 @@ class Installation:
                 raise InstallationError(f"another `odradek init` is writing to {directory}") from None
             if directory.stat().st_mode & 0o002 or (staging.exists() and staging.lstat().st_uid != os.geteuid()):
                 raise InstallationError(f"other users can write to {directory}; use a new directory inside it")
-            is_new = not any((each / CONFIG_FILE).exists() for each in (directory, staging))
-            if is_new:
+            if not any((each / CONFIG_FILE).exists() for each in (directory, staging)):
                 if others := sorted(set(os.listdir(directory)) - {STAGING_DIR, "lost+found"}):
                     raise InstallationError(f"{directory} must be empty, but contains {others[0]}; nothing was changed")
                 if staging.exists():
                     shutil.rmtree(staging)
-                self._stage(staging, format_storage)
+                self._stage(staging, certificate, format_storage)
             if staging.exists():
                 self._move_into_place(staging)
-        with (directory / CONFIG_FILE).open(errors="replace") as file:
-            if (header := file.readline().rstrip()) != self._header:
-                options = f" ({header.removeprefix(INIT_HEADER)})" if header.startswith(INIT_HEADER) else ""
-                raise InstallationError(
-                    f"{directory} already has an installation with other options{options}; nothing was changed. Edit "
-                    "its server.properties, or delete the directory if you have not used it yet"
-                )
-        return is_new
 
-    @property
-    def _header(self) -> str:
-        return INIT_HEADER + self.options
-
-    def _stage(self, staging: Path, format_storage: FormatStorage) -> None:
+    def _stage(self, staging: Path, certificate: BrokerCertificate, format_storage: FormatStorage) -> None:
         for name in ("", "tls", "prometheus", "systemd"):
             (staging / name).mkdir()
         if self.backup_dir == self.directory / "backups":
             (staging / "backups").mkdir()
-        identity, ca_pem, authority = self.certificate
+        identity, ca_pem, authority = certificate
         identity.write_keystore(staging / KEYSTORE_FILE)
         if authority is not None:
             authority.identity.write_keystore(staging / AUTHORITY_FILE)
@@ -166,7 +163,7 @@ class Installation:
 
     def _format_config(self) -> str:
         return templates.SERVER_PROPERTIES.format(
-            header=self._header,
+            header=INIT_HEADER + ascii(shlex.join(self.options))[1:-1],
             port=self.port,
             address=self.address,
             http_port=self.http_port,
@@ -181,7 +178,7 @@ class Installation:
 
     def _format_units(self) -> dict[str, str]:
         # Our own certificate also covers the loopback address, so backups depend on neither DNS nor a firewall.
-        address = self.http_address if self.certificate.authority is None else f"127.0.0.1:{self.http_port}"
+        address = f"127.0.0.1:{self.http_port}" if self.has_authority else self.http_address
         destination = (
             f"{self.directory} --restic-host {self.hosts[0]}" if self.repository else f"{self.backup_dir}/odradek.tar"
         )
@@ -190,7 +187,7 @@ class Installation:
                 directory=self.directory,
                 backup_dir=self.backup_dir,
                 destination=destination,
-                program=shlex.join(PROGRAM).replace("%", "%%"),
+                program=shlex.join(get_program()).replace("%", "%%"),
                 url=f"https://{address}",
                 sandbox=templates.SANDBOX.format(user=self.user.pw_name),
             )
@@ -205,26 +202,40 @@ class Installation:
             )
         }
 
-    def update_backup(self) -> bool:
-        """Add the restic repository and update the backup units after `create`. Return whether a unit has changed.
+    def update(self) -> bool:
+        """Add the restic repository and update the units after `create`. Return whether a unit has changed.
 
         Raises:
-            InstallationError: The installation already has another repository.
+            InstallationError: The installation has other options, or another repository.
         """
-        if (script := self.directory / restic.DIRECTORY / restic.SCRIPT_FILE).exists():
-            if not (self.repository and self.repository.is_installed(self.directory)):
-                raise InstallationError(
-                    f"--restic and its password must match {script}; to change them, edit that file"
-                )
-        elif self.repository:
+        if (options := read_options(self.directory)) != self.options:
+            raise InstallationError(
+                f"{self.directory} already has a config with other options ({shlex.join(options or ['unknown'])}); "
+                "nothing was changed. Edit its server.properties, or delete the directory if you have not used it yet"
+            )
+        if self.repository and (installed := restic.ResticRepository.load(self.directory)) is None:
             self.repository.install(self.directory)
+        elif self.repository and installed and not self.repository.matches(installed):
+            script = self.directory / restic.DIRECTORY / restic.SCRIPT_FILE
+            raise InstallationError(f"--restic and its password must match {script}; to change them, edit that file")
         has_changed = False
         for name, text in self._format_units().items():
             path = self.directory / "systemd" / name
-            if name.startswith("odradek-backup") and not (path.exists() and path.read_text() == text):
+            if not (path.exists() and path.read_text() == text):
                 write_file(path, text, 0o644)
                 has_changed = True
         return has_changed
+
+    def find_custom_settings(self) -> Iterator[tuple[str, str]]:
+        """Yield the unit name and the line of each installed setting that would be lost by copying the units."""
+        for name, text in self._format_units().items():
+            with suppress(OSError):
+                generated = {*re.split(r"[\s=]-?", text), f"{self.directory}/backups"}
+                for line in (UNIT_DIR / name).read_text(errors="replace").splitlines():
+                    # Releases differ in their commands and restart policies.
+                    is_setting = re.match(r"(?!Exec|Restart)\w+=", line)
+                    if is_setting and not generated.issuperset(re.split(r"[\s=]-?", line)):
+                        yield name, line
 
     def _move_into_place(self, staging: Path) -> None:
         for source in sorted(staging.iterdir(), key=lambda path: path.name == CONFIG_FILE):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import shutil
 import subprocess
@@ -22,6 +23,14 @@ class ResticRepository:
 
     location: str = field(repr=False)
     password_file: Path
+
+    @classmethod
+    def load(cls, installation: Path) -> ResticRepository | None:
+        """Return the repository in an installation's script, which may have been edited, or None if it has none."""
+        if not (script := installation / DIRECTORY / SCRIPT_FILE).exists():
+            return None
+        assignment = re.search(r"(?m)^export RESTIC_REPOSITORY=['\"]?(.*?)['\"]?$", script.read_text())
+        return cls(assignment[1] if assignment else "", script.with_name(PASSWORD_FILE))
 
     def find_fault(self) -> str:
         """Return why no backup could succeed, or an empty string. The repository may be new, or need credentials."""
@@ -45,10 +54,9 @@ class ResticRepository:
         write_file(directory / SCRIPT_FILE, self._format_script(directory / PASSWORD_FILE), 0o700)
         sync_directory(installation)
 
-    def is_installed(self, installation: Path) -> bool:
-        """Return whether an installation's script, which may have been edited, has this location and password."""
-        script, password = ((installation / DIRECTORY / name).read_text() for name in (SCRIPT_FILE, PASSWORD_FILE))
-        return f"={shlex.quote(self.location)}\n" in script and password == self.password_file.read_text()
+    def matches(self, other: ResticRepository) -> bool:
+        """Return whether both have the same location and password."""
+        return self.location == other.location and self.password_file.read_text() == other.password_file.read_text()
 
     def _accepts_password(self) -> bool:
         command, script = (

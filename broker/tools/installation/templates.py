@@ -5,7 +5,7 @@ SERVER_PROPERTIES = """\
 # Keep the line above first. It prevents the broker from formatting a log directory whose volume is not mounted.
 # Restart the broker after a change. ${{config.dir}} is the directory of this file.
 
-# Another log directory needs `odradek storage format`, and an entry in ReadWritePaths of odradek.service.
+# Another log directory needs `odradek storage format`, and ReadWritePaths in `systemctl edit odradek`.
 log.dirs=${{config.dir}}/data
 
 # The broker listens on all interfaces. Clients must be able to reach the advertised address.
@@ -102,7 +102,7 @@ Type=notify
 ExecStartPre=-+{program} init {directory} --renew
 ExecStart={program} serve {directory}/server.properties
 SyslogIdentifier=odradek
-Restart=on-failure
+Restart=always
 RestartSec=5
 # Log recovery can take a long time.
 TimeoutStartSec=infinity

@@ -182,6 +182,12 @@ def test_own_certificate_is_checked_and_left_to_its_owner() -> None:
     cli.run("init", "new", "--renew", "--certificate", "renewed.pem")
     assert certificates.load_identity(KEYSTORE).certificate_pem == renewed.certificate_pem
 
+    before = read_tree(Path("new"))
+    for path in (*Path().glob("good.*"), *Path("new/systemd").iterdir()):
+        path.unlink()
+    cli.run("init", "new")  # needs neither the options nor their files
+    assert read_tree(Path("new")) == before
+
 
 def test_a_backup_removes_the_partial_files_of_killed_backups(server: Server) -> None:
     for name, age_s in (("odradek.tar.abandond.partial", 3600), ("odradek.tar.still_in.partial", 0), ("other", 3600)):

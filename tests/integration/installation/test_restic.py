@@ -64,17 +64,17 @@ def test_init_reports_faults_before_it_creates_anything(monkeypatch: pytest.Monk
     assert not Path("site").exists()
 
 
-def test_a_repeated_init_updates_the_backup_units_and_keeps_the_repository() -> None:
+def test_a_repeated_init_updates_the_units_and_keeps_the_repository() -> None:
     cli.run(*INIT)
     unit, script = Path("site/systemd/odradek-backup.service"), Path("site/restic/run")
     current = unit.read_text()
     unit.write_text("from version 0.4.0")
     assert "Updated" in cli.run(*INIT) and unit.read_text() == current
-    assert "Updated" in cli.run(*INIT, *OPTIONS) and "--restic-host localhost" in unit.read_text()
+    assert "Updated" in cli.run(*INIT[:2], *OPTIONS) and "--restic-host localhost" in unit.read_text()
     script.write_text(edited := script.read_text() + "# edited\n")
-    assert "Updated" not in cli.run(*INIT, *OPTIONS)
-    for options in ((), (*OPTIONS, "--restic", "another")):
-        assert str(script) in cli.run_expecting_error(*INIT, *options)
+    for arguments in ((*INIT, *OPTIONS), INIT, INIT[:2]):
+        assert "Updated" not in cli.run(*arguments)
+    assert str(script) in cli.run_expecting_error(*INIT, *OPTIONS, "--restic", "another")
     assert script.read_text() == edited and "--restic-host localhost" in unit.read_text()
 
 

@@ -86,16 +86,26 @@ def _build_lock() -> Iterator[None]:
 
 def ensure_built(suite: str = DEBIAN_SUITE) -> str:
     """Return the image name for the current sources and a Debian release, building the image if necessary."""
-    name, base = f"{REPOSITORY}:{suite}-{FORM}-{_hash_build_context()}", f"{BASE}:{suite}"
+    name, base = f"{REPOSITORY}:{suite}-{FORM}-{_hash_build_context()}", ensure_base_built(suite)
     with _build_lock():
-        images = buildah("images", "--format", "{{.Name}}:{{.Tag}}").splitlines()
-        if base not in images:
-            _build_base(base, suite)
-        if name not in images:
+        if name not in _list_images():
             _build(name, base)
         if suite == DEBIAN_SUITE:
             buildah("tag", name, DOCUMENTED_NAME)  # a later build of other sources may have taken this name
     return name
+
+
+def ensure_base_built(suite: str) -> str:
+    """Return the name of the minimal image of a Debian release, building it if necessary."""
+    base = f"{BASE}:{suite}"
+    with _build_lock():
+        if base not in _list_images():
+            _build_base(base, suite)
+    return base
+
+
+def _list_images() -> list[str]:
+    return buildah("images", "--format", "{{.Name}}:{{.Tag}}").splitlines()
 
 
 def _hash_build_context() -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing
 from itertools import count
@@ -29,9 +29,18 @@ class UpgradeWorkload:
 
     Each library runs an idempotent producer, a transactional one, and a consumer for each group protocol.
     The caller creates `TOPICS`, each with `PARTITION_COUNT` partitions.
+
+    Args:
+        settings: Further client settings by library and role, such as `("java", "producer")`.
     """
 
-    def __init__(self, bootstrap: str, host: ClientHost) -> None:
+    def __init__(
+        self, bootstrap: str, host: ClientHost, settings: Mapping[tuple[str, str], Mapping[str, object]] | None = None
+    ) -> None:
+        # Without these, send_offsets_to_transaction can hang when a broker leaves (librdkafka issue 5511).
+        workarounds = {"connections.max.idle.ms": 2_000, "metadata.recovery.strategy": "none"}
+        self._copier_settings = settings["librdkafka", "producer"] if settings else workarounds
+        self._settings = defaultdict(dict, settings or {})
         clients = {name: stock_clients(host)[name] for name in ("librdkafka", "java")}
         self._bootstrap = bootstrap
         self._is_draining, self._is_closed = threading.Event(), threading.Event()
@@ -85,7 +94,8 @@ class UpgradeWorkload:
         assert not (errors := find_errors()), str(errors)
 
     def _produce(self, name: str, client: StockClient, is_transactional: bool) -> None:
-        with client.producer(self._bootstrap, name if is_transactional else "", enable_idempotence=True) as producer:
+        config = {"enable.idempotence": True, **self._settings[name.partition("-")[0], "producer"]}
+        with client.producer(self._bootstrap, name if is_transactional else "", **config) as producer:
             for step in count():
                 if self._is_draining.wait(PAUSE_S):
                     return
@@ -105,6 +115,7 @@ class UpgradeWorkload:
         # Java discards its metadata when no broker is reachable (KIP-899), which starts a rebalance of a classic group.
         # If the automatic commit before that rebalance fails, the consumer reads its latest records again.
         config["metadata_recovery_strategy"] = "none"
+        config |= self._settings[name.partition("-")[0], "consumer"]
         with client.consumer(self._bootstrap, group_id=name, group_protocol=protocol, **config) as consumer:
             consumer.subscribe("target")
             while not self._is_closed.is_set():
@@ -113,12 +124,10 @@ class UpgradeWorkload:
 
     def _copy(self, name: str) -> None:
         address = {"bootstrap.servers": self._bootstrap, "log_level": 0}
-        # Without these, send_offsets_to_transaction can hang when a broker leaves (librdkafka issue 5511).
-        workarounds = {"connections.max.idle.ms": 2_000, "metadata.recovery.strategy": "none"}
-        producer = confluent_kafka.Producer({**address, **workarounds, "transactional.id": name})
+        producer = confluent_kafka.Producer({**address, **self._copier_settings, "transactional.id": name})
         producer.init_transactions(TIMEOUT_S)
         config = {**address, "group.id": name, "auto.offset.reset": "earliest", "enable.auto.commit": False}
-        with closing(confluent_kafka.Consumer(config)) as consumer:
+        with closing(confluent_kafka.Consumer(config | self._settings["librdkafka", "consumer"])) as consumer:
             consumer.subscribe(["source"])
             while not self._is_closed.is_set():
                 if not (messages := consumer.consume(1000, 0.1)):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import os
 import subprocess
 import uuid
 from collections.abc import Iterator
@@ -14,14 +16,14 @@ from tests.support.runner.prerequisites import require_program, skip_or_fail
 
 HOST_NAME, SERVER_ADDRESS, CLIENT_ADDRESS = "broker.example.org", "192.0.2.1", "192.0.2.2"
 TIMEOUT_S = 180
-PATH = "PATH=/usr/sbin:/usr/bin"
+PATH = "PATH=/usr/local/bin:/usr/sbin:/usr/bin"
 HOSTS = f"127.0.0.1 localhost\n{SERVER_ADDRESS} {HOST_NAME} kafka.example.org\n{CLIENT_ADDRESS} nas.example.org\n"
 DEBIAN_SUITES = {"bookworm": 252, "trixie": 257}
 """The version of systemd in Debian 12 and 13."""
-INSTALL = """apt-get update -qq
-DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends systemd sudo restic openssh-server
-systemctl disable ssh
-"""
+INSTALL = "apt-get update -qq; DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends"
+SERVER_SETUP = f"{INSTALL} systemd sudo restic openssh-server; systemctl disable ssh"
+MINIMAL_SETUP = f"{INSTALL} systemd sudo git; rm -r /var/lib/apt/lists/*"
+CLONE_NEWNET = 0x40000000
 SFTP_SERVER = """
 cd "$1" && mount --rbind /dev dev && mkdir -p run/sshd
 exec chroot . sh -ec 'useradd --create-home --password "*" restic
@@ -75,7 +77,7 @@ class Server:
     def _create_root(self) -> Path:
         container = container_image.Container(self._image, self._directory)
         self._resources.callback(container.close)
-        (container.root / "etc/hosts").write_text(HOSTS)
+        (container.root / "etc/hosts").write_text(HOSTS + Path("/etc/hosts").read_text())
         return container.root
 
     def boot(self) -> None:
@@ -112,10 +114,28 @@ class Server:
             for directory in sorted(self._cgroup.glob("**/"), reverse=True):
                 directory.rmdir()
 
-    def run(self, script: str) -> str:
-        """Run shell code on the server as root in /root, and return its output."""
-        script = f"trap '[ $? = 0 ] || journalctl --no-pager --lines 40 >&2' EXIT; cd /root\n{script}"
-        return _run(["nsenter", f"--target={self._init_pid}", "--all", "env", "-i", PATH, "sh", "-ec", script])
+    def run(self, script: str, *, is_online: bool = False) -> str:
+        """Run shell code on the server as root in /root, and return its output.
+
+        Args:
+            is_online: Use the host's network, which reaches the package indexes, and allow time for a build.
+        """
+        show_log = "journalctl --no-pager | grep -v 'login succeeded' | tail -n 40 >&2"
+        script = f"show_log() {{ {show_log}; }}; trap '[ $? = 0 ] || show_log' EXIT; cd /root\n{script}"
+        network = [f"--net=/proc/{os.getppid()}/ns/net"] if is_online else []  # this thread may have left it
+        command = ["nsenter", f"--target={self._init_pid}", "--all", *network, "env", "-i", PATH, "sh", "-ec", script]
+        return _run(command, timeout_s=container_image.BUILD_TIMEOUT_S if is_online else TIMEOUT_S)
+
+    @contextmanager
+    def enter_client_network(self) -> Iterator[None]:
+        """Move this thread, and the threads and processes that it starts, to the network of the client machine."""
+        setns = ctypes.CDLL(None).setns
+        with open("/proc/thread-self/ns/net") as own, open(f"/proc/{self._client_network}/ns/net") as client:
+            assert setns(client.fileno(), CLONE_NEWNET) == 0
+            try:
+                yield
+            finally:
+                assert setns(own.fileno(), CLONE_NEWNET) == 0
 
     def client_command(self, *command: object) -> list[str]:
         """Return the command line that runs a program of the host on the client machine, in the test's directory."""
@@ -128,8 +148,8 @@ class Server:
         return _run(self.client_command(*command), stdin)
 
 
-def _run(command: list[str], stdin: str = "") -> str:
-    result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+def _run(command: list[str], stdin: str = "", timeout_s: float = TIMEOUT_S) -> str:
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=timeout_s, check=False)
     assert not result.returncode, f"{command[-1]}\n{result.stdout}{result.stderr}"
     return result.stdout
 
@@ -142,18 +162,17 @@ def _hold(command: list[str]) -> Iterator[int]:
         yield process.pid
 
 
-def _build_image(suite: str) -> str:
-    base = container_image.ensure_built(suite)
+def _build_image(base: str, setup: str) -> str:
     if (name := f"{base}-server") not in container_image.buildah("images", "--format", "{{.Name}}:{{.Tag}}").split():
         container = container_image.buildah("from", base)
-        container_image.buildah("run", "--isolation=chroot", "--user=0", container, "sh", "-ec", INSTALL, timeout_s=600)
+        container_image.buildah("run", "--isolation=chroot", "--user=0", container, "sh", "-ec", setup, timeout_s=600)
         container_image.buildah("commit", "--quiet", "--rm", container, name, timeout_s=600)
     return name
 
 
 @contextmanager
-def run_server(directory: Path, suite: str) -> Iterator[Server]:
-    """Boot a server with a release of Debian, on which Odradek is installed in /opt/odradek."""
+def run_server(directory: Path, suite: str, *, is_minimal: bool = False) -> Iterator[Server]:
+    """Boot a server with a release of Debian. It has Odradek, or if it is minimal, only systemd, sudo and Git."""
     ip = require_program("ip", package="iproute2")
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
     hierarchy = next((path for _, path, kind, *_ in mounts if kind == "cgroup2"), None)
@@ -169,7 +188,11 @@ def run_server(directory: Path, suite: str) -> Iterator[Server]:
             _run(["nsenter", f"--target={pid}", "--net", "sh", "-ec", script])
 
         cgroup = Path(f"{hierarchy}{own_cgroup}") / f"odradek-test-{uuid.uuid4().hex}"
-        server = Server(directory, _build_image(suite), cgroup, *networks)
+        if is_minimal:
+            image = _build_image(container_image.ensure_base_built(suite), MINIMAL_SETUP)
+        else:
+            image = _build_image(container_image.ensure_built(suite), SERVER_SETUP)
+        server = Server(directory, image, cgroup, *networks)
         stack.callback(server.close)
         server.install(HOST_NAME)
         assert server.run("systemctl --version").startswith(f"systemd {DEBIAN_SUITES[suite]} ")
