@@ -13,6 +13,7 @@ from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.connection_state import ConnectionState, Exchange
 from odradek.broker.client.errors import ClientError, ConnectionClosedError
 from odradek.broker.runtime.addresses import connect_to_any, resolve
+from odradek.broker.runtime.socket_options import configure_tcp
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.headers import SIZE_PREFIX_BYTES
 
@@ -128,9 +129,11 @@ class AsyncConnection:
         tls_name = None if config.ssl_context is None else host
 
         async def connect(address: str) -> AsyncConnection:
-            _, reader = await asyncio.get_running_loop().create_connection(
+            transport, reader = await asyncio.get_running_loop().create_connection(
                 _Reader, address, port, ssl=config.ssl_context, server_hostname=tls_name
             )
+            if (sock := transport.get_extra_info("socket")) is not None:  # the peer may already have closed it
+                configure_tcp(sock)
             connection = cls(reader, config, name, decode_in_executor, large_responses)
             try:
                 await connection._negotiate_versions()

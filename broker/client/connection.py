@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import socket
 from collections import deque
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from odradek.broker.client.config import ClientConfig
@@ -20,6 +19,7 @@ from odradek.broker.client.errors import (
     ClientError,
     ConnectionClosedError,
 )
+from odradek.broker.runtime.socket_options import configure_tcp
 from odradek.broker.security.errors import describe_error
 from odradek.protocol.headers import SIZE_PREFIX_BYTES
 
@@ -222,7 +222,5 @@ def _connect(host: str, port: int, address: str, timeout_s: float) -> socket.soc
         raise BrokerConnectionError(f"cannot connect to {address}: {describe_error(error)}") from error
     except UnicodeError as error:
         raise ClientError(f"cannot connect to {address}: invalid host name") from error
-    # on macOS this fails if the peer has already reset the connection; later I/O reports the reset
-    with suppress(OSError):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    configure_tcp(sock)
     return sock

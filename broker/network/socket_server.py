@@ -8,7 +8,6 @@ import socket
 import sys
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -31,6 +30,7 @@ from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.socket_options import configure_tcp
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.listeners import WILDCARD_HOSTS
@@ -324,8 +324,7 @@ class SocketServer:
             client_socket.close()
             return
         client_socket.setblocking(False)
-        with suppress(OSError):  # fails on macOS after a connection reset, which the first read reports
-            client_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        configure_tcp(client_socket)
         self._accepted_count += 1
         tls = None
         if listener.uses_tls:

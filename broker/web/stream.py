@@ -18,6 +18,7 @@ from tornado.iostream import BaseIOStream, StreamClosedError
 
 from odradek.broker.network.transport import Transport
 from odradek.broker.runtime.slicing import SLICE_NS
+from odradek.broker.runtime.socket_options import configure_tcp
 from odradek.broker.web.server import HttpConnection
 
 MAX_HEADER_BYTES = 16 * 1024
@@ -135,7 +136,7 @@ class ClientStream(BaseIOStream):
         with closing(self._transport), closing(self):
             sock = self._transport.socket
             try:
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                configure_tcp(sock)
                 while self._output or not self.closed():
                     if self._output:
                         await self._send_output()

@@ -180,6 +180,9 @@ class Socket:
     def setsockopt(self, *_: object) -> None:
         pass
 
+    def getsockopt(self, *_: object) -> int:
+        return 0
+
     def setblocking(self, is_blocking: bool) -> None:
         assert not is_blocking
 
