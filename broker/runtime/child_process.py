@@ -10,6 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from odradek import _platform
+from odradek.broker.runtime.signals import IGNORED_SIGNALS
 
 NICENESS = 10
 """Gives a child about a tenth of the broker's CPU weight, so that it neither slows requests nor starves."""
@@ -43,7 +44,7 @@ def spawn_child(
 
 def configure_child(parent_pid: int, niceness: int = NICENESS) -> None:
     """Make this process exit with its parent, lower its CPU priority and raise its OOM score."""
-    for signal_number in (signal.SIGINT, signal.SIGTERM):
+    for signal_number in (signal.SIGINT, signal.SIGTERM, *IGNORED_SIGNALS):
         signal.signal(signal_number, signal.SIG_IGN)
     _platform.set_parent_death_signal(signal.SIGKILL)
     if os.getppid() != parent_pid:  # the parent exited before the signal was set

@@ -11,7 +11,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import NoReturn, Protocol
 
@@ -31,6 +31,7 @@ from odradek.broker.runtime.gc_tuning import (
     gc_disabled,
 )
 from odradek.broker.runtime.loggers import configure_logging, set_initial_levels
+from odradek.broker.runtime.signals import IGNORED_SIGNALS
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.broker.server.banner import format_banner
@@ -39,6 +40,8 @@ from odradek.config.builders import build_broker_config
 from odradek.config.errors import InvalidConfig
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.errors import StorageError
+
+logger = logging.getLogger(__name__)
 
 STARTUP_ERRORS = (StorageError, MetadataError, InvalidConfig, InvalidSslConfig, MissingExtra, OperationalError, OSError)
 """Expected startup errors, which do not indicate a bug."""
@@ -95,13 +98,17 @@ class StderrStartupListener:
 
 
 def run(
-    resolver: ConfigResolver, listener: StartupListener | None = None, create_broker: BrokerFactory = Broker
+    resolver: ConfigResolver,
+    listener: StartupListener | None = None,
+    create_broker: BrokerFactory = Broker,
+    stop_signals: Sequence[signal.Signals] = (signal.SIGINT, signal.SIGTERM),
 ) -> int:
     """Configure the process and run a broker until shutdown.
 
     Args:
         listener: Notified of startup progress. None reports failures on standard error.
         create_broker: Takes the first four arguments of `Broker`. `odradek.testing` uses it to add its hooks.
+        stop_signals: The signals that request a shutdown.
 
     Returns:
         The process exit status.
@@ -109,7 +116,7 @@ def run(
     set_gil_switch_interval()
     configure_logging(sys.stdout)
     set_initial_levels(build_broker_config(resolver).logger_levels)
-    status = uvloop.run(_serve(resolver, listener or StderrStartupListener(), create_broker))
+    status = uvloop.run(_serve(resolver, listener or StderrStartupListener(), create_broker, stop_signals))
     logging.shutdown()
     return status
 
@@ -139,7 +146,12 @@ async def run_with_restarts(create: Callable[[int], Broker], serve: Callable[[Br
         restart_count += 1
 
 
-async def _serve(resolver: ConfigResolver, listener: StartupListener, create_broker: BrokerFactory) -> int:
+async def _serve(
+    resolver: ConfigResolver,
+    listener: StartupListener,
+    create_broker: BrokerFactory,
+    stop_signals: Sequence[signal.Signals],
+) -> int:
     broker: Broker | None = None
     pending_listener: StartupListener | None = listener  # until the first startup has completed
 
@@ -158,7 +170,7 @@ async def _serve(resolver: ConfigResolver, listener: StartupListener, create_bro
         ready_listener, pending_listener = pending_listener, None
         return await _run_until_stopped(started, ready_listener)
 
-    _install_signal_handlers(lambda reason: None if broker is None else broker.request_shutdown(reason))
+    _install_signal_handlers(stop_signals, lambda reason: None if broker is None else broker.request_shutdown(reason))
     try:
         status = await run_with_restarts(create, serve)
     except STARTUP_ERRORS as failure:
@@ -200,18 +212,23 @@ async def _check_heap_periodically(policy: FullCollectionPolicy) -> None:
         await asyncio.sleep(HEAP_CHECK_INTERVAL_S)
 
 
-def _install_signal_handlers(request_shutdown: Callable[[str], None]) -> None:
+def _install_signal_handlers(stop_signals: Sequence[signal.Signals], request_shutdown: Callable[[str], None]) -> None:
     """Shut down gracefully on the first signal, and exit immediately on a later one that is not a duplicate."""
     loop = asyncio.get_running_loop()
     first_signal_s: float | None = None
 
     def on_signal(signum: signal.Signals) -> None:
         nonlocal first_signal_s
-        if first_signal_s is None:
+        if signum not in stop_signals:
+            logger.info("signal ignored signal=%s", signum.name)
+        elif first_signal_s is None:
             first_signal_s = time.monotonic()  # noqa: TID251 - signal handling
             request_shutdown(signum.name)
+        elif signum is signal.SIGHUP:
+            pass  # closing the terminal must not interrupt the shutdown
         elif time.monotonic() - first_signal_s >= DUPLICATE_SIGNAL_WINDOW_S:  # noqa: TID251 - signal handling
             os._exit(128 + signum)
 
-    for signum in (signal.SIGTERM, signal.SIGINT):
+    for signum in {*stop_signals, *IGNORED_SIGNALS}:
         loop.add_signal_handler(signum, on_signal, signum)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, IGNORED_SIGNALS)

@@ -14,6 +14,7 @@ from contextlib import ExitStack, closing, suppress
 
 from odradek._extras import MissingExtra, require_extras
 from odradek._platform import CAN_REBIND_PORT
+from odradek.broker.runtime.signals import IGNORED_SIGNALS, list_stop_signals
 from odradek.broker.tools.cli.dev import DEFAULT_PORT
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.imports import fast_import
@@ -35,7 +36,6 @@ CONSOLE_PORT = 9404
 REGISTRY_PORT = 8081
 STORAGE_KEYS = (*LOG_DIR_KEYS, "metadata.log.dir", STORE_URL_KEY, "odradek.cluster.postgres.url")
 ADDRESS_KEYS = (*LISTENER_KEYS, HTTP_LISTENER_KEY, REGISTRY_LISTENER_KEY)
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 DEMO_HINT = """
 
 The demo shop is taking orders, but its group billing is stuck on one whose amount is not a number.
@@ -45,7 +45,10 @@ Open {url} to skip that order and send a corrected one."""
 
 def run(options: Namespace) -> None:
     """Run the broker and the control API until a signal arrives, or raise CommandError."""
-    for signum in STOP_SIGNALS:  # as PID 1, the process would ignore a signal that has no handler
+    stop_signals = list_stop_signals()
+    for signum in IGNORED_SIGNALS:
+        signal.signal(signum, lambda number, _: _warn(f"ignored {signal.Signals(number).name}"))
+    for signum in stop_signals:  # as PID 1, the process would ignore a signal that has no handler
         signal.signal(signum, signal.default_int_handler)
     with ExitStack() as resources:
         try:
@@ -60,11 +63,11 @@ def run(options: Namespace) -> None:
             banner = _format_banner(broker, f"http://{HOST}:{listener.getsockname()[1]}")
             if options.demo:
                 banner += DEMO_HINT.format(url=broker.http_url)
-            server.serve(broker, listener, STOP_SIGNALS, lambda: print(banner, flush=True))
+            server.serve(broker, listener, stop_signals, lambda: print(banner, flush=True))
         except (BrokerFailed, ValueError) as error:
             raise CommandError(str(error)) from None
         finally:
-            for signum in STOP_SIGNALS:  # a second Ctrl-C must not interrupt the cleanup
+            for signum in stop_signals:  # a second Ctrl-C must not interrupt the cleanup
                 signal.signal(signum, signal.SIG_IGN)
 
 
