@@ -220,7 +220,7 @@ class GroupOffsetsApi:
             principal=context.principal,
         )
         if get_restored_ms(image):
-            commit.is_beyond_log_end = any(self._is_beyond_log_end(key, each.offset) for key, each in offsets)
+            commit.is_beyond_log_end = self._is_beyond_log_end
         return commit, rejections
 
     def _is_beyond_log_end(self, key: OffsetKey, offset: int) -> bool:

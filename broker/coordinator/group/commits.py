@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey
@@ -19,7 +20,7 @@ class CommitRequest:
         supports_member_epochs: False before OffsetCommit v9, which KIP-848 members must use.
 
     Attributes:
-        is_beyond_log_end: Whether an offset exceeds its partition's log end. Only a restored broker checks this.
+        is_beyond_log_end: Returns whether an offset exceeds its partition's log end. Only a restored broker sets this.
     """
 
     def __init__(
@@ -42,4 +43,4 @@ class CommitRequest:
         self.retention_time_ms = retention_time_ms
         self.supports_member_epochs = supports_member_epochs
         self.principal = principal
-        self.is_beyond_log_end = False
+        self.is_beyond_log_end: Callable[[OffsetKey, int], bool] | None = None

@@ -469,8 +469,10 @@ class GroupCoordinatorShard:
             group.validate_offset_commit(request, is_transactional)
         elif request.generation_id >= 0:
             raise GroupIdNotFound(request.group_id)
-        if request.is_beyond_log_end and self._is_recently_restored():
-            raise ApiError(ErrorCode.OFFSET_OUT_OF_RANGE, "the commit is for records that the backup did not contain")
+        if request.is_beyond_log_end is not None and self._is_recently_restored():
+            for key, committed in request.offsets:
+                if request.is_beyond_log_end(key, committed.offset):
+                    raise ApiError(ErrorCode.OFFSET_OUT_OF_RANGE, "the backup did not contain the committed records")
         codes = self._check_limits(request, is_transactional)
 
         now_ms = self._now_ms()
