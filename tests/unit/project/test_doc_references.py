@@ -48,6 +48,11 @@ FOREIGN_NAME = re.compile(
 )
 
 
+def list_files(*directories: str) -> list[Path]:
+    paths = (path for name in directories for path in (ROOT / name).rglob("*"))
+    return [p for p in paths if p.is_file() and p.suffix not in (".pyc", ".so") and "node_modules" not in p.parts]
+
+
 class Accepted(Exception):
     """Ends a command after it has checked its arguments, and before it has any effect."""
 
@@ -162,6 +167,25 @@ def test_mistake_is_found(check, markdown: str):
     assert len(list(check(markdown))) == 1
 
 
+ACTION_FLAG = re.compile(
+    r"odradek (?:topics|configs|acls|(?:share-|streams-)?groups|schemas|mirrors|log-dirs)(?: (?:\\\n|[^\n`|&<])*)? "
+    r"--(?:add|alter|create|delete(?:-offsets)?|describe|forecast|list|pause|promote|purge|recopy|register|remove"
+    r"|reset-offsets|resume)(?![\w-])"
+)
+
+
+def test_examples_write_actions_as_verbs():
+    """Only the compatibility page shows Kafka's spelling, `topics --create`."""
+    assert ACTION_FLAG.search("odradek acls --command-config admin.properties \\\n    --add")
+    paths = [page for page in PAGES if page.name != "compatibility.md"]
+    faults = [
+        f"{path.relative_to(ROOT)}: {command}"
+        for path in [*paths, *list_files("broker", "config", "src", "docker", "examples")]
+        for command in ACTION_FLAG.findall(path.read_text(errors="replace"))
+    ]
+    assert not faults, "\n".join(faults)
+
+
 def test_index_lists_every_guide():
     index = (ROOT / "docs/index.md").read_text()
     guides = [f"{page.parent.name}/{page.name}" for page in PAGES if page.parent.name in ("tutorial", "how-to")]
@@ -193,11 +217,10 @@ def broken_references(text: str) -> Iterator[str]:
 def test_references_to_the_documentation_exist():
     """MkDocs checks only the links between its own pages."""
     directories = ("broker", "config", "protocol", "storage", "src", "docker", "examples", "scripts", ".github")
-    paths = [*ROOT.glob("*"), *(path for name in directories for path in (ROOT / name).rglob("*"))]
+    paths = [*filter(Path.is_file, ROOT.glob("*")), *list_files(*directories)]
     faults = [
         f"{path.relative_to(ROOT)}: {fault}"
         for path in paths
-        if path.is_file() and path.suffix not in (".pyc", ".so") and "node_modules" not in path.parts
         for fault in broken_references(path.read_text(errors="replace"))
     ]
     assert not faults, "\n".join(faults)
