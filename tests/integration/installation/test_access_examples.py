@@ -29,6 +29,7 @@ WORDCOUNT = expand(
     *(f"topic lines {CONSUME}", f"topic counts {PRODUCE}", f"topic wordcount-* Read {PRODUCE}"),
     *(f"group wordcount {CONSUME}", "id wordcount-* Write"),
 )
+CONNECT = expand(f"topic connect-* Read {PRODUCE}", f"topic shop.* Read {PRODUCE}", f"group connect* {CONSUME}")
 MIRROR = expand(f"topic * {CONSUME} DescribeConfigs")
 DENY_PAYROLL = "--deny-principal User:ui --operation All --topic 'payroll.*' --resource-pattern-type prefixed"
 DENY_ALL = "--deny-principal 'User:*' --operation All --topic '*' --group '*' --transactional-id '*' --cluster"
@@ -91,6 +92,27 @@ STORIES: list[tuple[str, dict[str, set[str] | str]]] = [
             | expand("group * Describe", "cluster * Describe"),
         },
     ),
+    (
+        "connect",
+        {
+            "users create connect --produce 'connect-*' --consume 'connect-*' --group 'connect*' --produce 'shop.*' "
+            "--consume 'shop.*'": CONNECT,
+            "acls add --allow-principal User:connect --operation DescribeConfigs --topic 'connect-*' "
+            "--resource-pattern-type prefixed": CONNECT | expand("topic connect-* DescribeConfigs"),
+        },
+    ),
+    *(
+        (
+            user,
+            {
+                f"users create {user} --produce {topic} --consume {topic} --group {group}": expand(
+                    f"topic {topic} Read {PRODUCE}", f"group {group} {CONSUME}"
+                )
+            },
+        )
+        for user, topic, group in (("till", "sales", "reports"), ("welcome", "signups", "welcome"))
+    ),
+    ("mirror", {"users create mirror --consume '*' --monitor": UI}),
     ("admin", {"users create admin": EVERYTHING, "users set-password admin": EVERYTHING}),
     ("prometheus", {"users create prometheus --password-stdin": set()}),
     ("recovery", {"users create recovery": set()}),  # the guide makes it a super user of the restored copy

@@ -15,8 +15,9 @@ TIMEOUT_S = 60
 TOPICS = (
     *("orders", "orders2", "payments", "billing.eu", "billing-eu", "payroll.eu", "payroll"),
     *("lines", "counts", "wordcount-changelog", "wordcount"),
+    *("connect-configs", "shop.eu", "shop", "sales", "signups"),
 )
-GROUPS = ("shop", "shop2", "billing-1", "billing", "wordcount")
+GROUPS = ("shop", "shop2", "billing-1", "billing", "wordcount", "connect-sink", "reports", "welcome")
 TRANSACTIONAL_IDS = ("billing-1", "billing", "wordcount-1")
 OPERATIONS = {
     "topic": ("Describe", "Read", "Write", "Create", "Delete", "Alter", "DescribeConfigs", "AlterConfigs"),
