@@ -122,9 +122,6 @@ def _add_storage(builder: _SampleBuilder, components: MonitoredComponents) -> No
 def _add_security(builder: _SampleBuilder, components: MonitoredComponents) -> None:
     if (security := components.security) is None:
         return
-    for (listener, _, is_reauthentication), count in security.audit.failed_logins.items():
-        builder.add("failed_logins", 0 if is_reauthentication else count, listener)
-    builder.add("denials", sum(security.audit.denials.values()))
     for listener, count in security.count_jwks_refresh_failures().items():
         builder.add("jwks_failures", count, listener)
 

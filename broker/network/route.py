@@ -122,7 +122,7 @@ class RequestContext:
 
     def cluster_authorized_operations(self) -> int:
         """Return the bit field of the client's operations on the cluster, or 0 if it may not describe the cluster."""
-        if not self.is_authorized(CLUSTER_DESCRIBE):
+        if not self.is_authorized(CLUSTER_DESCRIBE, audit=False):
             return 0
         return self.authorized_operations(ResourceType.CLUSTER, CLUSTER_RESOURCE_NAME)
 

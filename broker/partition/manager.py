@@ -140,7 +140,8 @@ class PartitionManager:
         """Log the number of partitions that are leaderless after startup because their logs are missing."""
         if self._leaderless_epochs:
             logger.error(
-                "partition logs are missing partitions=%d first_partition=%s-%d",
+                "partitions are offline because no available log directory contains them; check log.dirs and the "
+                "mounts partitions=%d first_partition=%s-%d",
                 len(self._leaderless_epochs),
                 *min(self._leaderless_epochs),
             )

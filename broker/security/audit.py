@@ -11,8 +11,8 @@ from __future__ import annotations
 import json
 import logging
 import re
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
 from odradek.broker.security.acl import Permission
@@ -28,6 +28,10 @@ MAX_SOURCES_PER_SECOND = 200
 """The first event of this many sources is logged even above MAX_EVENTS_PER_SECOND."""
 MAX_VALUE_LENGTH = 256
 MAX_RECENT_EVENTS = 10
+MAX_OCCURRENCES = 6
+"""The number of times that are kept for each recent event."""
+CURRENT_EVENT_NS = 120 * 10**9
+"""How long an event counts as a current problem."""
 
 _UNQUOTED_VALUE = re.compile(r"[\w.:@/*+-]+", re.ASCII)
 
@@ -35,7 +39,6 @@ _UNQUOTED_VALUE = re.compile(r"[\w.:@/*+-]+", re.ASCII)
 class Denial(NamedTuple):
     """An operation that the authorizer denied."""
 
-    monotonic_ns: int
     principal: str
     host: str
     permission: Permission
@@ -45,7 +48,6 @@ class Denial(NamedTuple):
 class FailedLogin(NamedTuple):
     """A failed authentication."""
 
-    monotonic_ns: int
     user: str
     host: str
     listener: str
@@ -57,22 +59,24 @@ Event = TypeVar("Event")
 
 
 class RecentEvents(Generic[Event]):
-    """Up to MAX_RECENT_EVENTS events, oldest first. A flood from one source replaces only its own events."""
+    """Up to MAX_RECENT_EVENTS distinct events. A flood from one source replaces only its own and outdated events."""
 
     def __init__(self) -> None:
-        self._events: list[Event] = []
-        self._sources: list[str] = []
+        self._times_ns: dict[tuple[Event, str], deque[int]] = {}  # by event and source, oldest first
 
-    def __iter__(self) -> Iterator[Event]:
-        return iter(self._events)
+    def __iter__(self) -> Iterator[tuple[Event, Sequence[int]]]:
+        """Yield each event, newest first, with the monotonic times of its latest occurrences, oldest first."""
+        return ((event, times_ns) for (event, _), times_ns in reversed(self._times_ns.items()))
 
-    def add(self, event: Event, source: str) -> None:
-        """Add an `event` of `source`. If the list is full, drop the oldest event of the most frequent source."""
-        self._events.append(event)
-        self._sources.append(source)
-        if len(self._events) > MAX_RECENT_EVENTS:
-            index = self._sources.index(max(self._sources, key=self._sources.count))
-            del self._events[index], self._sources[index]
+    def add(self, event: Event, source: str, now_ns: int) -> None:
+        """Record that an `event` of `source` has occurred at `now_ns`."""
+        times_ns = self._times_ns.pop((event, source), deque(maxlen=MAX_OCCURRENCES))
+        times_ns.append(now_ns)
+        self._times_ns[event, source] = times_ns
+        if len(self._times_ns) > MAX_RECENT_EVENTS:
+            keys, sources = list(self._times_ns), [each for _, each in self._times_ns]
+            is_oldest_outdated = now_ns - self._times_ns[keys[0]][-1] >= CURRENT_EVENT_NS
+            del self._times_ns[keys[0 if is_oldest_outdated else sources.index(max(sources, key=sources.count))]]
 
 
 class AuditLog:
@@ -85,8 +89,8 @@ class AuditLog:
         denials: Counts by permission.
         console_actions: Counts by (action, whether it succeeded).
         suppressed_count: Number of events that the rate limit kept out of the log.
-        recent_denials: The latest denials within the rate limit, oldest first.
-        recent_failed_logins: The latest failed logins, oldest first.
+        recent_denials: The latest denials within the rate limit.
+        recent_failed_logins: The latest failed logins.
     """
 
     def __init__(self, monotonic_ns: Callable[[], int]) -> None:
@@ -140,7 +144,7 @@ class AuditLog:
         """
         self.failed_logins[listener, mechanism, is_reauthentication] += 1
         self.recent_failed_logins.add(
-            FailedLogin(self._monotonic_ns(), _printable(user), host, listener, mechanism, _printable(reason)), host
+            FailedLogin(_printable(user), host, listener, mechanism, _printable(reason)), host, self._monotonic_ns()
         )
         self._log(
             logging.INFO, "login failed", user=user, host=host, listener=listener, mechanism=mechanism, reason=reason
@@ -166,8 +170,8 @@ class AuditLog:
         if not self._admit(event, principal, host):
             return  # this path must be cheap, because one request can name 100,000 denied resources
         if not is_allowed:
-            denial = Denial(self._monotonic_ns(), _printable(principal), host, permission, _printable(name))
-            self.recent_denials.add(denial, _get_source(principal, host))
+            denial = Denial(_printable(principal), host, permission, _printable(name))
+            self.recent_denials.add(denial, _get_source(principal, host), self._monotonic_ns())
         self._write(
             level,
             event,
@@ -231,7 +235,7 @@ def _get_source(principal: str, host: str) -> str:
 def _printable(value: str) -> str:
     """Truncate client input, and escape it if it has control characters or cannot be encoded."""
     value = value[:MAX_VALUE_LENGTH]
-    return value if value.isprintable() else ascii(value)
+    return value if value.isprintable() else ascii(value)[:MAX_VALUE_LENGTH]
 
 
 def _quote(value: str) -> str:

@@ -195,6 +195,8 @@ MODULES = (
 """The hot paths of Produce, Fetch, coordinator writes, group heartbeats, mirroring, compaction and recovery."""
 
 PURE_ENV_VAR = "ODRADEK_PURE"
+ADVICE_ENV_VAR = "ODRADEK_BUILD_ADVICE_FILE"
+"""Names the file in which `make run` keeps the state of its background build, as advice for the user."""
 LIBRARY = "odradek__mypyc"
 """The shared library with the code of all modules; each module's own extension is a shim that imports it."""
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
@@ -263,6 +265,21 @@ def build_type() -> str:
 def describe_build() -> str:
     """Return "compiled", or "pure Python" followed by the reason."""
     return "compiled" if is_compiled() else f"pure Python: {activate()}"
+
+
+def read_advice() -> str:
+    """Return what the user must do for a broker to run with the compiled modules, or "" if it does. May block."""
+    if is_compiled():
+        return ""
+    try:
+        with open(os.environ[ADVICE_ENV_VAR]) as file:
+            return file.read()
+    except (KeyError, OSError):
+        if is_disabled():
+            return f"Restart it without PURE=1 and without the environment variable {PURE_ENV_VAR}."
+    is_clone = os.path.exists(os.path.join(ROOT, os.pardir, "Makefile"))
+    command = "make compile" if is_clone else "sudo make install"
+    return f"Run `{command}` in Odradek's repository, without PURE=1, and restart the broker."
 
 
 def create_stamp(sources: Mapping[str, bytes], interfaces: Mapping[str, bytes]) -> str:

@@ -34,19 +34,39 @@ def run_with_build(directory: Path, recipe: str, compiler: str = "sh") -> Iterat
     (directory / "odradek/_native").mkdir(parents=True)
     for path in (ROOT / "src/odradek").glob("_*.py"):
         shutil.copy(path, directory / "odradek")
+    with (directory / "odradek/_compiled.py").open("a") as module:
+        module.write("is_compiled = lambda: os.path.exists('built')\n")
     (directory / "Makefile").write_text(f"compile:\n\t{recipe}\n")
     command = [
         sys.executable,
         ROOT / "scripts/with_background_build.py",
         "/bin/sh",
         "-c",
-        "echo $ODRADEK_PURE; exec cat",
+        f"echo ${_compiled.ADVICE_ENV_VAR} > advice-path; echo $ODRADEK_PURE; exec cat",
     ]
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(directory), "CC": compiler}
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     with subprocess.Popen(command, cwd=directory, env=environment, text=True, **pipes) as process:
         assert process.stdout.readline() == "1\n", f"{_compiled.PURE_ENV_VAR} must keep child processes uncompiled"
         yield process
+
+
+def read_advice(directory: Path) -> str:
+    """Return the advice that a broker gives in place of the command of `run_with_build`."""
+    environment = {_compiled.PURE_ENV_VAR: "1", _compiled.ADVICE_ENV_VAR: (directory / "advice-path").read_text()[:-1]}
+    code = "from odradek import _compiled; print(_compiled.read_advice())"
+    return subprocess.check_output([sys.executable, "-c", code], env=environment, text=True)
+
+
+@needs_headers
+@pytest.mark.parametrize(("succeeds", "advice"), [(True, "Restart the broker."), (False, "compile.log")])
+def test_advice_follows_the_background_build(tmp_path: Path, succeeds: bool, advice: str) -> None:
+    """DAY-11: the user is not told to install a compiler that is already at work."""
+    os.mkfifo(gate := tmp_path / "gate")
+    with run_with_build(tmp_path, "cat gate" + "; touch built" * succeeds):
+        assert "in the background" in read_advice(tmp_path)
+        gate.write_text("")
+        eventually(lambda: advice in read_advice(tmp_path), timeout_s=120)
 
 
 @needs_headers
@@ -74,7 +94,8 @@ def test_missing_compiler_is_named_and_starts_no_build(tmp_path: Path) -> None:
     with run_with_build(tmp_path, "true", compiler="missing-cc") as process:
         (line,) = process.communicate()[1].splitlines()
     assert "missing-cc" in line
-    assert not (tmp_path / "build").exists()
+    assert not (tmp_path / "build/compile.log").exists()
+    assert "missing-cc" in read_advice(tmp_path)
 
 
 def test_second_make_waits_until_the_lock_is_released(tmp_path: Path) -> None:

@@ -39,13 +39,14 @@ MAX_PROBLEMS = 5
 MAX_LISTED_NAMES = 3
 TOPICS_PER_REQUEST = 1000
 CERTIFICATE_PROBLEMS = ("certificate_expired", "certificate_expiring")
+CHECKED_PROBLEMS = (*CERTIFICATE_PROBLEMS, "disk_fills_soon")
+"""The checks already state these problems of the broker that serves the console."""
 NEXT_STEPS = {
     "backed up": "See the guide “Back up and restore”. If you use the timer, read `sudo journalctl -u odradek-backup`.",
     "certificate": "Renew it with `odradek init DIR --renew`, or replace the keystore. No restart is needed.",
-    "compiled": "Install Odradek again with a C compiler and the Python headers.",
     "secured": "See the guide “Run in production”.",
 }
-DISK_PROBLEMS = ("log_dir_offline", "disk_stalled", "slow_disk", "disk_full", "low_disk", "disk_fills_soon")
+DISK_PROBLEMS = ("log_dir_offline", "disk_stalled", "slow_disk", "disk_full", "low_disk")
 
 
 class Level(IntEnum):
@@ -65,7 +66,8 @@ class Check(NamedTuple):
     next_step: str = ""
 
 
-Result = tuple[Level, str]
+Result = tuple[Level, str] | tuple[Level, str, str]
+"""A level, a detail and possibly a next step, which defaults to the one in NEXT_STEPS."""
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -138,13 +140,13 @@ class _Report:
             ("disk", self._check_disks),
         ):
             try:
-                level, detail = check()
-                checks.append(Check(name, level, detail, NEXT_STEPS.get(name, "") if level else ""))
+                row = Check(name, *check())
+                checks.append(row._replace(next_step=row.next_step or NEXT_STEPS.get(name, "")) if row.level else row)
             except ClientError as error:
                 checks.append(Check(name, Level.WARNING, f"Unknown: {error.message}"))
         for issue in self._overview["broker"]["health"]["issues"]:
             next_step = f"{issue['next_step']} {issue['command']}".strip()
-            if issue["kind"] not in CERTIFICATE_PROBLEMS:
+            if issue["kind"] not in CHECKED_PROBLEMS or issue["node_id"] is not None:
                 checks.append(Check("problem", Level[issue["level"].upper()], issue["message"], next_step))
         return checks
 
@@ -183,8 +185,8 @@ class _Report:
         return info
 
     def _get_level(self, kinds: Sequence[str]) -> Level:
-        """Return the worst level among the console's problems of these kinds."""
-        issues = self._overview["broker"]["health"]["issues"]
+        """Return the worst level among this broker's problems of these kinds."""
+        issues = (each for each in self._overview["broker"]["health"]["issues"] if each["node_id"] is None)
         return max((Level[each["level"].upper()] for each in issues if each["kind"] in kinds), default=Level.OK)
 
     @cached_property
@@ -210,7 +212,7 @@ class _Report:
         )
         if info["form"] == "compiled":
             return Level.OK, f"{text}, with its compiled modules."
-        return Level.WARNING, f"{text} as pure Python, which is much slower."
+        return Level.WARNING, f"{text} as pure Python, which is much slower.", self._overview.get("build_advice", "")
 
     def _check_addresses(self) -> Result:
         addresses = []
@@ -298,7 +300,15 @@ class _Report:
         rows = fetch_forecasts(self._client, [self._info["node_id"]])
         free_bytes = {each["path"]: each["usable_bytes"] for each in self._overview["inventory"]["log_dirs"]}
         fills_soon = any(row.get("fullInMs") is not None and row["fullInMs"] < MIN_TIME_UNTIL_FULL_MS for row in rows)
-        return max(self._get_level(DISK_PROBLEMS), Level(fills_soon)), " ".join(
-            f"{row['logDir']} has {format_bytes(free_bytes.get(row['logDir']))} free. {row['summary'].splitlines()[0]}"
-            for row in rows
-        )
+        level, sentences = self._get_level(DISK_PROBLEMS), []
+        for row in rows:
+            free = free_bytes.get(row["logDir"])
+            sentences.append(row["logDir"] + (":" if free is None else f" has {format_bytes(free)} free."))
+            sentences.append(row["summary"].splitlines()[0])
+        if fills_soon and level is Level.OK:
+            return (
+                Level.WARNING,
+                " ".join(sentences),
+                "Enlarge the disk, or see what grows: `odradek log-dirs forecast`.",
+            )
+        return level, " ".join(sentences)

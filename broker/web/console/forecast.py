@@ -2,7 +2,7 @@
 
 A log grows at its write rate until its oldest segment expires. Its size then moves evenly to the peak that retention
 allows at that rate. The forecast adds up these lines, as if all logs reached their peaks together. It assumes that
-uploads keep up, that compacted topics get no new keys, and that all other files on the volume keep their size.
+uploads keep up, and that compacted topics get no new keys. Other files count only if their growth threatens the volume.
 """
 
 from __future__ import annotations
@@ -64,11 +64,16 @@ class DiskForecast(NamedTuple):
     at_budget_in_ms: int | None
     topics: tuple[TopicGrowth, ...]
     """The topics that grow most, largest growth first."""
+    other_bytes_per_second: float = 0
+    """The growth of the volume's other files that the forecast includes."""
 
     def describe(self, *, names_topics: bool = True) -> str:
         """Return the forecast as sentences."""
         text = "Not full within a year" if self.full_in_ms is None else f"Full {_format_wait(self.full_in_ms)}"
-        text += " at the current rate, allowing for retention." if self.full_in_ms != 0 else "."
+        others = "if other files do not grow"
+        if self.other_bytes_per_second:
+            others = f"if other files keep growing by {format_rate(self.other_bytes_per_second, 'B')}"
+        text += f" at the current rate and retention, {others}." if self.full_in_ms != 0 else "."
         if self.at_budget_in_ms is not None and self.full_in_ms != 0:
             event = "The next deletion by the disk budget is due" if self.full_in_ms is None else "At its disk budget"
             text += f" {event} {_format_wait(self.at_budget_in_ms)}."
@@ -82,8 +87,14 @@ def _format_wait(wait_ms: int) -> str:
     return f"in {format_duration(math.ceil(wait_ms / 1000))}" if wait_ms else "now"
 
 
-def forecast_disk(logs: Sequence[LogTrend], free_bytes: int, budget: BudgetSpace | None = None) -> DiskForecast:
-    """Predict the usage of a directory with these `logs`, whose volume accepts another `free_bytes`."""
+def forecast_disk(
+    logs: Sequence[LogTrend], free_bytes: int, budget: BudgetSpace | None = None, other_bytes_per_ms: float = 0
+) -> DiskForecast:
+    """Predict the usage of a directory with these `logs`, whose volume accepts another `free_bytes`.
+
+    Args:
+        other_bytes_per_ms: The growth of the volume's other files.
+    """
     full_ms, at_budget_ms = _find_time(logs, free_bytes), None
     if budget is not None and free_bytes > max(budget.until_deletion_bytes, 0):
         # The budget rolls segments early, and deletes expired data first.
@@ -94,6 +105,10 @@ def forecast_disk(logs: Sequence[LogTrend], free_bytes: int, budget: BudgetSpace
         deletable_bytes = sum(log.size_bytes for log in logs) - sum(log.size_bytes for log in protected)
         full_ms = _find_time(protected, min(budget.until_exhausted_bytes, free_bytes) + deletable_bytes)
         logs = logs if full_ms is None else protected
+    if other_bytes_per_ms:
+        unlimited_logs = logs if at_budget_ms is None else ()
+        filled_ms = _find_time([LogTrend("", 0, other_bytes_per_ms), *unlimited_logs], free_bytes)
+        full_ms = min((each for each in (full_ms, filled_ms) if each is not None), default=None)
     end_ms = next(each for each in (full_ms, at_budget_ms, HORIZON_MS) if each is not None)
     rates: Counter[str] = Counter()
     growth: Counter[str] = Counter()
@@ -102,7 +117,8 @@ def forecast_disk(logs: Sequence[LogTrend], free_bytes: int, budget: BudgetSpace
         growth[log.topic] += round(sum(change * max(end_ms - at_ms, 0) for at_ms, change in _iter_rate_changes(log)))
     largest = (+growth if end_ms else +rates).most_common(MAX_TOPICS)
     topics = [topic for topic, amount in largest if amount >= MIN_SHARE * largest[0][1]]
-    return DiskForecast(full_ms, at_budget_ms, tuple(TopicGrowth(each, rates[each], growth[each]) for each in topics))
+    rows = tuple(TopicGrowth(each, rates[each], growth[each]) for each in topics)
+    return DiskForecast(full_ms, at_budget_ms, rows, 1000 * other_bytes_per_ms)
 
 
 def _get_protected_part(log: LogTrend) -> LogTrend:

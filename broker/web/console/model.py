@@ -486,6 +486,8 @@ class Overview(NamedTuple):
     request_errors: tuple[RequestErrorRow, ...] = ()
     cluster_traffic: ClusterTraffic | None = None
     """None on a single node. `traffic` covers only this broker."""
+    build_advice: str = ""
+    """How to get the compiled modules, if the broker runs without them."""
 
 
 class SettingRow(NamedTuple):

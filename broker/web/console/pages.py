@@ -11,6 +11,7 @@ import os.path
 from contextlib import ExitStack
 from functools import partial
 
+from odradek import _compiled
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS, TOPIC_READ, Permission
@@ -183,6 +184,7 @@ class ConsolePages:
                 moves=read_log_dir_moves(components),
                 move_count=len(components.log_dir_moves.active_moves()),
                 jobs=read_jobs(components),
+                build_advice=await self._run_in_executor(_compiled.read_advice),
                 limits=read_limits(components),
                 recent_logs=components.recent_logs.newest_first(),
             )

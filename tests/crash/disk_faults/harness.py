@@ -107,7 +107,7 @@ class DiskFaultHarness:
         self.bad = disk.path / "logs"
         self.broker = BrokerProcess(root / "broker", {"log.dirs": f"{self.good},{self.bad}", **NO_PERIODIC_CHECKPOINTS})
         # An error in the log must mention one of these.
-        self.expected_errors = [str(disk.path), "partition logs are missing"]
+        self.expected_errors = [str(disk.path), "partitions are offline because"]
         self.producers: dict[int, TrackingProducer] = {}
         self.client: RawClient
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import shutil
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from confluent_kafka import Producer
+from confluent_kafka.admin import AdminClient
 
+from odradek._properties import parse_properties
 from odradek.broker.tools.installation import certificates
 from tests.integration.installation.conftest import Server
 from tests.support.brokers.process import BrokerFactory, BrokerProcess
@@ -107,3 +111,46 @@ def test_a_failed_backup_is_reported_until_the_next_one_succeeds(
     eventually(lambda: "failed" in find_faults(server.run("status", "--json")).get("backed up", ""), timeout_s=60)
     server.run("backup", "create", "backup.tar")
     assert "backed up" not in find_faults(server.run("status", "--json"))
+
+
+def test_denials_and_failed_logins_are_listed_immediately(server: Server) -> None:
+    """DAY-10, with a stock client. Its requests for optional information are not problems."""
+
+    def list_problems() -> list[str]:
+        checks = json.loads(server.run("status", "--json").out)["checks"]
+        return [each["detail"] for each in checks if each["name"] == "problem" and "till-app" in each["detail"]]
+
+    server.run("users", "create", "till-app", "--produce", "receipts")
+    config = {each.key: each.value for each in parse_properties(Path("till-app.librdkafka.conf").read_text())}
+    producer, admin = Producer(config), AdminClient(config)
+    producer.produce("receipts", b"1")
+    assert producer.flush(60) == 0
+    for _ in range(10):
+        admin.describe_cluster(include_authorized_operations=True).result()
+    assert list_problems() == []
+    assert producer.list_topics("payroll", timeout=60).topics["payroll"].error
+    [denial] = list_problems()
+    assert all(word in denial for word in ("DESCRIBE", "topic", "payroll"))
+    server.run("acls", "add", "--allow-principal", "User:till-app", "--producer", "--topic", "payroll")
+    assert list_problems() == []
+    outdated = Producer(config | {"sasl.password": "outdated-secret"})
+    outdated.produce("receipts", b"1")
+    [login] = eventually(list_problems)
+    assert "127.0.0.1" in login and "outdated-secret" not in server.run("status", "--json").out
+
+
+def test_advice_and_disk_line_fit_the_broker(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    """DAY-11: a broker that was started with PURE=1, and has an offline log directory."""
+    broker = BrokerProcess(tmp_path, {"log.dirs": f"{tmp_path / 'a'},{tmp_path / 'b'}"})
+    request.addfinalizer(broker.close)
+    broker.environment["ODRADEK_PURE"] = "1"
+    broker.start()
+    broker.stop()
+    shutil.rmtree(tmp_path / "b")
+    (tmp_path / "b").touch()
+    broker.start()
+    url = f"http://127.0.0.1:{broker.http_port}"
+    report = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)
+    checks = {each["name"]: each for each in report["checks"]}
+    assert "PURE=1" in checks["compiled"]["nextStep"]
+    assert checks["disk"]["level"] == "error" and checks["disk"]["detail"].count(" free") == 1

@@ -7,11 +7,11 @@ reported it.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from odradek.broker.coordinator.group.streams.topology import StatusCode
-from odradek.broker.coordinator.runtime.rebalance_log import MAX_REBALANCES_PER_GROUP, GroupEvent
+from odradek.broker.coordinator.runtime.rebalance_log import GroupEvent
 from odradek.broker.monitoring.lag.history import LagSample
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem
@@ -222,14 +222,16 @@ def _describe_trend(consumption: Consumption, now_ms: int) -> str:
 
 
 def check_rebalances(group_id: str, events: Sequence[GroupEvent], now_ms: int) -> Iterator[Finding]:
-    """Report the group `group_id` if its `events`, oldest first, show frequent rebalances at `now_ms`."""
+    """Report the group `group_id` if its `events`, oldest first, show frequent rebalances that continue at `now_ms`."""
     rebalances = [each for each in events if each.starts_rebalance]
     recent = [each for each in rebalances if now_ms - each.time_ms < REBALANCE_WINDOW_MS]
     if len(recent) < LOOP_REBALANCE_COUNT:
         return
-    may_have_lasted = len(rebalances) > len(recent) or len(rebalances) == MAX_REBALANCES_PER_GROUP
-    if now_ms - recent[-1].time_ms > QUIET_MS and not may_have_lasted:
-        return  # they have ended before the alert could fire
+    # A loop can come in bursts, with pauses that recur. A single long pause is only the time before a rolling restart.
+    times_ms = [each.time_ms for each in rebalances if now_ms - each.time_ms < 2 * REBALANCE_WINDOW_MS]
+    recurring_pause_ms = sorted(later - earlier for earlier, later in pairwise(times_ms))[-2]
+    if now_ms - times_ms[-1] > max(QUIET_MS, 1.5 * recurring_pause_ms):
+        return
     departures = [each for each in events if each.is_departure and each.time_ms >= recent[0].time_ms]
     last = (departures or recent)[-1]
     evidence = f"Last {'departure' if departures else 'rebalance'}, {_describe_event(last, now_ms)}"

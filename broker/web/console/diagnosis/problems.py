@@ -318,12 +318,15 @@ class Problem(Enum):
         "The broker has not loaded a newer certificate. After this one expires, clients cannot open connections.",
     )
     LOGINS_FAILING = ProblemType(
-        _WARNING, "LoginsFailing", "Find the user, the address and the reason under failed logins on the Broker page."
+        _WARNING,
+        "LoginsFailing",
+        "If the client is yours, check its login settings. This warning clears two minutes after the last failure.",
     )
     OPERATIONS_DENIED = ProblemType(
         _WARNING,
         "OperationsDenied",
-        "Find the principal under recent denials on the Broker page. Add the ACL if it should have access.",
+        "If it should have access, use odradek users grant or odradek acls add. Otherwise, fix the client. This "
+        "warning clears two minutes after the last denial.",
     )
     INEFFECTIVE_ACL = ProblemType(
         _WARNING,

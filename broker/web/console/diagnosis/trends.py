@@ -88,13 +88,7 @@ def _fills_soon(window: Window) -> bool:
 
 _P, _EVERYTHING = Problem, Visibility.EVERYTHING
 RULES = (
-    Rule(
-        _P.DISK_FILLS_SOON,
-        "free_ratio",
-        _fills_soon,
-        14,
-        "At the rate of the last hour, log directory {label} may be full within 4 hours",
-    ),
+    Rule(_P.DISK_FILLS_SOON, "free_ratio", _fills_soon, 14, "Log directory {label} may be full within 4 hours"),
     Rule(_P.SLOW_DISK, "slow_syncs", _is_p99_slow, 9, "Syncs in log directory {label} take over a second"),
     Rule(_P.SLOW_DISK, "writeback_wait_seconds", Exceeds(Window.rate, 0.1), 9, "Producers keep waiting for the disk"),
     Rule(_P.CLEANER_BEHIND, "cleaner_behind", _is_set, 14, "Compaction is falling behind"),
@@ -132,10 +126,6 @@ RULES = (
         _EVERYTHING,
     ),
     Rule(_P.RESOURCE_LIMIT, "limit_usage", _is_set, 9, "{value:.0%} of the limit {label} is used", _EVERYTHING),
-    Rule(
-        _P.LOGINS_FAILING, "failed_logins", Exceeds(Window.rate, 0.1), 9, "Logins keep failing on the listener {label}"
-    ),
-    Rule(_P.OPERATIONS_DENIED, "denials", Exceeds(Window.rate, 0.1), 9, "More than six operations a minute are denied"),
     Rule(
         _P.JWKS_FAILING,
         "jwks_failures",

@@ -20,7 +20,7 @@ from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.security.acl import AclPermissionType, ResourceType, find_pattern_mistake
-from odradek.broker.web.console.diagnosis.disks import describe_disk_usage, measure_growth
+from odradek.broker.web.console.diagnosis.disks import describe_disk_usage
 from odradek.broker.web.console.diagnosis.groups import check_consumption, check_not_ready, check_rebalances
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, get_visibility
 from odradek.broker.web.console.diagnosis.transactions import check_hanging, check_long_running
@@ -122,17 +122,13 @@ async def _find_problems(components: MonitoredComponents) -> list[Finding]:
 
 
 async def _check_trends(components: MonitoredComponents, samples: list[HealthSample]) -> list[Finding]:
-    """A warning of a filling disk gets a forecast, or is dropped if the budget will stop the growth."""
+    """A warning of a filling disk is dropped unless the forecast confirms it, so that the two always agree."""
     trends = list(check_trends(samples))
     growing = {each.label: each for each in trends if each.problem is Problem.DISK_FILLS_SOON}
     for path, forecast in (await read_forecasts(components)).items() if growing else ():
-        if (finding := growing.pop(path, None)) is None:
-            continue
-        growth = measure_growth(samples, path)
-        other_bytes = (growth.used_bytes - growth.log_bytes) * DISK_HORIZON_MS / max(growth.duration_ms, 1)
-        fills_soon = forecast.full_in_ms is not None and forecast.full_in_ms < DISK_HORIZON_MS
-        if fills_soon or forecast.at_budget_in_ms is None or other_bytes > samples[-1].get("free_bytes", path):
-            evidence = f"{describe_disk_usage(samples, path)} Forecast for the logs alone: {forecast.describe()}"
+        finding, full_in_ms = growing.pop(path, None), forecast.full_in_ms
+        if finding is not None and full_in_ms is not None and full_in_ms < DISK_HORIZON_MS:
+            evidence = f"{describe_disk_usage(samples, path)} Forecast: {forecast.describe()}"
             growing[path] = finding._replace(explanation=Explanation(evidence=evidence))
     return [*growing.values(), *(each for each in trends if each.problem is not Problem.DISK_FILLS_SOON)]
 

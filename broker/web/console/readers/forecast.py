@@ -12,6 +12,9 @@ from functools import partial
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.web.console.diagnosis.disks import measure_growth
+from odradek.broker.web.console.diagnosis.problems import Problem
+from odradek.broker.web.console.diagnosis.trends import check_trends
 from odradek.broker.web.console.forecast import BudgetSpace, DiskForecast, LogTrend, forecast_disk
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.disk import BUDGET_STEPS
@@ -32,7 +35,8 @@ async def read_forecasts(components: MonitoredComponents) -> dict[str, DiskForec
     async for log, end_offset in sliced(logs):
         record_counts[log.tp.topic] += end_offset
     min_retention_ms = components.get_config_resolver().get("odradek.log.dir.min.retention.ms")
-    forecasts = {}
+    samples, forecasts = [*components.health_history.samples, components.health_history.latest], {}
+    filling_paths = {each.label for each in check_trends(samples) if each.problem is Problem.DISK_FILLS_SOON}
     for log_dir, space in components.log_dir_monitor.disk_space.items():
         disk, trends = log_dir.disk, []
         async for log, end_offset in sliced(logs):
@@ -41,8 +45,11 @@ async def read_forecasts(components: MonitoredComponents) -> dict[str, DiskForec
                 rate = components.sampler.get_write_rate(log.tp.topic) * end_offset / record_counts[log.tp.topic]
                 trends.append(_describe_log(components, log, rate / 1000, min_retention_ms))
         free_bytes = 0 if disk.is_out_of_space else min(disk.spare_bytes, space.usable_bytes)
+        growth = measure_growth(samples, log_dir.path)
+        other_bytes = max(growth.used_bytes - growth.log_bytes, 0) if log_dir.path in filling_paths else 0
         with suppress(StorageFailure):
-            predict = partial(forecast_disk, trends, free_bytes, await _measure_budget(components, log_dir))
+            budget = await _measure_budget(components, log_dir)
+            predict = partial(forecast_disk, trends, free_bytes, budget, other_bytes / max(growth.duration_ms, 1))
             forecasts[log_dir.path] = await components.executors.run(Pool.MONITORING, predict)
     return forecasts
 

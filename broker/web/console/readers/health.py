@@ -24,6 +24,7 @@ from odradek.broker.web.console.model import (
     HealthLevel,
     Visibility,
 )
+from odradek.broker.web.console.readers.security import check_access
 from odradek.broker.web.server import HttpUser
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.storage.env.disk import Disk
@@ -92,6 +93,7 @@ def check_broker(components: MonitoredComponents) -> Iterator[Finding]:
         yield Finding(Problem.LOOPBACK_ADVERTISED, message, Visibility.EVERYTHING)
     yield from _check_log_dirs(components)
     yield from _check_certificates(components)
+    yield from dict.fromkeys(check_access(components))  # the instances of an application have the same denials
     yield from _check_remote_tier(components)
     yield from _check_partitions(components)
     if (coordinators := components.get_coordinators()) is not None:

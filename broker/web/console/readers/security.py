@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.web.console.model import DenialRow, FailedLoginRow, ListenerRow, SecuritySummary
+from odradek.broker.security.acl import CLUSTER_DESCRIBE, AclOperation
+from odradek.broker.security.audit import CURRENT_EVENT_NS, MAX_OCCURRENCES
+from odradek.broker.web.console.diagnosis.problems import Finding, Problem
+from odradek.broker.web.console.model import DenialRow, FailedLoginRow, ListenerRow, SecuritySummary, Visibility
 
 
 def read_security(components: MonitoredComponents, *, includes_events: bool) -> SecuritySummary | None:
@@ -31,24 +36,52 @@ def read_security(components: MonitoredComponents, *, includes_events: bool) -> 
         is_permissive=security.authorizer is None or security.authorizer.is_permissive,
         denials=tuple(
             DenialRow(
-                time_ms=offset_ms + denial.monotonic_ns // 1_000_000,
+                time_ms=offset_ms + times_ns[-1] // 1_000_000,
                 principal=denial.principal,
                 host=denial.host,
                 operation=denial.permission.operation.name,
                 resource_type=denial.permission.resource_type.name,
                 resource_name=denial.resource_name,
             )
-            for denial in reversed(list(security.audit.recent_denials))
+            for denial, times_ns in security.audit.recent_denials
         ),
         failed_logins=tuple(
             FailedLoginRow(
-                time_ms=offset_ms + login.monotonic_ns // 1_000_000,
+                time_ms=offset_ms + times_ns[-1] // 1_000_000,
                 user=login.user,
                 host=login.host,
                 listener=login.listener,
                 mechanism=login.mechanism,
                 reason=login.reason,
             )
-            for login in reversed(list(security.audit.recent_failed_logins))
+            for login, times_ns in security.audit.recent_failed_logins
         ),
     )
+
+
+def check_access(components: MonitoredComponents) -> Iterator[Finding]:
+    """Report the current failed logins and denials in `components`, except for denials that a new ACL has resolved.
+
+    Some events are routine, and are reported only if they are frequent. Port scanners fail to log in without naming a
+    user. Frameworks and UIs ask for configs and for details of the cluster, and continue without them.
+    """
+    if (security := components.security) is None:
+        return
+    now_ns, authorizer = components.clock.monotonic_ns(), security.authorizer
+
+    def is_current(times_ns: Sequence[int], *, is_routine: bool) -> bool:
+        count = sum(now_ns - time_ns < CURRENT_EVENT_NS for time_ns in times_ns)
+        return count >= (MAX_OCCURRENCES if is_routine else 1)
+
+    for (user, host, listener, _, reason), times_ns in security.audit.recent_failed_logins:
+        if is_current(times_ns, is_routine=not user):
+            client = f"User “{user}”" if user else "A client"
+            message = f"{client} failed to log in from {host} on the listener {listener}: {reason}"
+            yield Finding(Problem.LOGINS_FAILING, message, Visibility.EVERYTHING)
+    for (principal, host, permission, name), times_ns in security.audit.recent_denials:
+        is_routine = permission == CLUSTER_DESCRIBE or permission.operation == AclOperation.DESCRIBE_CONFIGS
+        is_allowed = authorizer is None or authorizer.authorize(principal, host, permission, name, None)
+        if is_current(times_ns, is_routine=is_routine) and not is_allowed:
+            resource = f"{permission.resource_type.name.lower().replace('_', ' ')} “{name}”"
+            message = f"{principal} was denied {permission.operation.name} on the {resource}"
+            yield Finding(Problem.OPERATIONS_DENIED, message, Visibility.EVERYTHING)

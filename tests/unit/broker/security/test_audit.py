@@ -29,4 +29,4 @@ def test_denials_above_the_rate_limit_are_only_counted(caplog: pytest.LogCapture
     for name in ["early"] * MAX_EVENTS_PER_SECOND + ["late"]:
         audit.record_decision(False, "User:bob", "10.0.0.1", TOPIC_READ, name, -1)
     assert audit.denials[TOPIC_READ] == MAX_EVENTS_PER_SECOND + 1
-    assert {denial.resource_name for denial in audit.recent_denials} == {"early"}
+    assert {denial.resource_name for denial, _ in audit.recent_denials} == {"early"}

@@ -173,7 +173,7 @@ def test_flood_of_denials_does_not_hide_those_of_another_tenant(caplog: pytest.L
     for principal in (*flood, "User:bob", *flood):
         authorizer.authorize(principal, HOST, TOPIC_READ, "a", ApiKey.FETCH)
     assert "User:bob" in caplog.text
-    assert {denial.principal for denial in audit.recent_denials} == {ALICE, "User:bob"}
+    assert {denial.principal for denial, _ in audit.recent_denials} == {ALICE, "User:bob"}
 
 
 @pytest.mark.parametrize(

@@ -169,7 +169,7 @@ async def test_only_requests_that_name_a_resource_are_audited(harness: StatusHar
     user = security.create_user()
     for target in ("/", "/topics", "/groups", "/topics/own", "/groups/missing"):
         await get(harness, user, target)
-    assert [denial.resource_name for denial in security.audit.recent_denials] == ["own", "missing"]
+    assert [denial.resource_name for denial, _ in security.audit.recent_denials] == ["missing", "own"]
 
 
 @pytest.mark.parametrize("allows_by_default", [False, True])

@@ -92,16 +92,19 @@ async def test_write_rate_ignores_an_earlier_pause_and_forgets_old_writes(tmp_pa
     ("has_budget", "retention_ms", "other_bytes", "kinds"),
     [
         (False, 10**9, 0, {"low_disk", "disk_fills_soon"}),
+        (False, 60_000, 0, {"low_disk"}),
+        (False, 60_000, 10_000, {"low_disk", "disk_fills_soon"}),
         (True, 10**9, 0, set()),
         (True, -1, 0, {"disk_fills_soon"}),
         (True, 10**9, 10_000, {"disk_fills_soon"}),
     ],
 )
-async def test_growth_is_a_problem_unless_the_budget_stops_it(
+async def test_growth_is_a_problem_unless_retention_or_the_budget_stops_it(
     tmp_path: Path, has_budget: bool, retention_ms: int, other_bytes: int, kinds: set[str]
 ) -> None:
+    """DAY-11: the problem and the forecast agree, also if other files fill the disk."""
     harness, batch = StatusHarness(tmp_path / "a"), build_batch([(b"k", bytes(1_000))], timestamp=NOW_MS)
-    partition = harness.host.create("orders", config=LogConfig(retention_ms=retention_ms))
+    partition = harness.host.create("orders", config=LogConfig(retention_ms=retention_ms, segment_ms=60_000))
     for minutes_left in reversed(range(20)):
         harness.host.timers.advance_ms(60_000)
         partition.append(bytearray(batch))
@@ -113,4 +116,6 @@ async def test_growth_is_a_problem_unless_the_budget_stops_it(
         harness.context.disk_budget = AsyncMock(**{"measure.return_value": usage})
     issues = {each.kind: each for each in await read_issues(harness.context, HttpUser()) if "disk" in each.kind}
     assert issues.keys() == kinds
-    assert not kinds or "orders" in issues["disk_fills_soon"].evidence
+    [forecast] = (await read_forecasts(harness.context)).values()
+    assert ("disk_fills_soon" in kinds) == (forecast.full_in_ms is not None and forecast.full_in_ms < 4 * 3_600_000)
+    assert "disk_fills_soon" not in kinds or forecast.describe() in issues["disk_fills_soon"].evidence

@@ -39,6 +39,8 @@ CONSTANTS = {
     "GroupLost": [groups.BEHIND_SECONDS, groups.RETIRED_MS / 1000],
     "GroupRebalances": [groups.LOOP_REBALANCE_COUNT],
     "LimitNear": [sampling.MAX_LIMIT_USAGE],
+    "LoginsFailing": [0.1],  # the console reports lower rates too (test_access.py)
+    "OperationsDenied": [0.1],
     "MemoryNearLimit": [diagnosis.MAX_MEMORY_USAGE],
     "RemoteCopyLagging": [diagnosis.UPLOAD_BACKLOG_MS / 1000],
     "StateNearBudget": [sampling.MAX_LIMIT_USAGE],

@@ -275,13 +275,30 @@ async def test_group_that_stopped_a_day_ago_is_not_listed(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(
-    ("count", "minutes", "is_reported"), [(10, 6, True), (9, 6, False), (10, 8, False), (22, 16, True)]
+    ("count", "minutes", "is_reported"), [(10, 6, True), (9, 6, False), (10, 8, False), (22, 15, True)]
 )
 def test_frequent_rebalances_are_reported_with_the_last_departure(count: int, minutes: int, is_reported: bool) -> None:
     causes = [("session timeout expired", "flaky", "/10.0.0.2", "", True), ("joined the group", "other", "/10.0.0.3")]
     events = [GroupEvent(index * 40_000, *causes[index % 2]) for index in range(count)]
     findings = check_rebalances("g", events, minutes * 60_000)
     assert ["flaky on 10.0.0.2" in each.explanation.evidence for each in findings] == [True] * is_reported
+
+
+@pytest.mark.parametrize("formed_s", [-86_400, -300])
+@pytest.mark.parametrize("member_count", [5, 12, 40])
+def test_rolling_restart_is_not_reported_once_it_has_ended(formed_s: int, member_count: int) -> None:
+    """DAY-11: each member leaves and joins, after the group has formed."""
+    times_s = [formed_s, *range(0, 20 * member_count, 10)][-24:]
+    events = [GroupEvent(1_000 * each, "joined the group") for each in times_s]
+    assert not any(list(check_rebalances("g", events, 1_000 * (times_s[-1] + s))) for s in range(61, 700))
+
+
+@pytest.mark.parametrize(("period_s", "burst"), [(10, 1), (55, 1), (150, 3), (300, 6)])
+def test_rebalance_loop_is_reported_without_interruption(period_s: int, burst: int) -> None:
+    times_s = [start + 5 * index for start in range(0, 3_600, period_s) for index in range(burst)]
+    for now_s in range(900, 3_600, 7):
+        events = [GroupEvent(1_000 * each, "joined the group") for each in times_s if each <= now_s][-24:]
+        assert list(check_rebalances("g", events, 1_000 * now_s))
 
 
 async def test_clock_jump_does_not_make_the_first_commit_overdue(tmp_path: Path) -> None:

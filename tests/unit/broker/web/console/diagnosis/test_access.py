@@ -1,0 +1,92 @@
+"""DAY-10: denials and failed logins are problems from their first occurrence until shortly after their last."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from odradek.broker.security.acl import (
+    CLUSTER_DESCRIBE,
+    CLUSTER_DESCRIBE_CONFIGS,
+    CLUSTER_RESOURCE_NAME,
+    TOPIC_DESCRIBE_CONFIGS,
+    TOPIC_WRITE,
+    Permission,
+)
+from odradek.broker.web.console.readers.diagnosis import read_issues
+from odradek.broker.web.server import HttpUser
+from tests.support.harnesses.console import StatusHarness
+from tests.support.harnesses.monitored_security import FakeSecurity, create_acl
+
+
+class SecuredBroker:
+    def __init__(self, directory: Path) -> None:
+        self.harness = StatusHarness(directory)
+        self.harness.context.security = self.security = FakeSecurity(self.harness.host.clock.monotonic_ns)
+
+    def deny(self, permission: Permission, name: str, principal: str = "User:ann", host: str = "10.0.0.1") -> None:
+        assert not self.security.authorizer.authorize(principal, host, permission, name, 0)
+
+    def reject(self, user: str) -> None:
+        self.security.audit.record_failed_login(listener="L", mechanism="PLAIN", host="10.0.0.7", reason="", user=user)
+
+    async def list_problems(self, after_s: int = 0, user: HttpUser | None = None) -> list[str]:
+        self.harness.host.timers.advance_ms(1_000 * after_s)
+        issues = await read_issues(self.harness.context, user or HttpUser())
+        return [each.message for each in issues if each.kind in ("logins_failing", "operations_denied")]
+
+
+@pytest.fixture
+def broker(tmp_path: Path) -> SecuredBroker:
+    return SecuredBroker(tmp_path)
+
+
+async def test_problems_are_listed_once_and_clear(broker: SecuredBroker) -> None:
+    for host in ("10.0.0.1", "10.0.0.2") * 20:
+        broker.deny(TOPIC_WRITE, "orders", host=host)
+    broker.reject("bob")
+    login, denial = await broker.list_problems()
+    assert all(word in denial for word in ("ann", "WRITE", "topic", "orders"))
+    assert "bob" in login and "10.0.0.7" in login
+    broker.security.create_user(create_acl(TOPIC_WRITE, "orders"))
+    assert await broker.list_problems(after_s=119) == [login]
+    assert await broker.list_problems(after_s=1) == []
+
+
+@pytest.mark.parametrize("permission", [CLUSTER_DESCRIBE, CLUSTER_DESCRIBE_CONFIGS, TOPIC_DESCRIBE_CONFIGS, None])
+@pytest.mark.parametrize(("interval_s", "count"), [(30, 0), (10, 1)])
+async def test_routine_events_count_only_if_frequent(
+    broker: SecuredBroker, permission: Permission | None, interval_s: int, count: int
+) -> None:
+    for _ in range(10):
+        broker.harness.host.timers.advance_ms(1_000 * interval_s)
+        broker.reject("") if permission is None else broker.deny(permission, CLUSTER_RESOURCE_NAME)
+    assert len(await broker.list_problems()) == count
+
+
+async def test_hostile_client_is_bounded_and_hides_no_other(broker: SecuredBroker) -> None:
+    broker.deny(TOPIC_WRITE, "orders")
+    for index in range(1_000):
+        name = f"{index}\n\x1b[2J" + "\U000e0001" * 1_000
+        broker.deny(TOPIC_WRITE, name, "User:eve")
+        broker.reject(name)
+    problems = await broker.list_problems()
+    assert len(problems) <= 20 and any("orders" in each for each in problems)
+    assert all(each.isprintable() and len(each) < 400 for each in problems)
+
+
+async def test_outdated_events_do_not_displace_current_ones(broker: SecuredBroker) -> None:
+    for index in range(10):
+        broker.deny(TOPIC_WRITE, "old", f"User:{index}")
+    assert await broker.list_problems(after_s=120) == []
+    for topic in "abc":
+        broker.deny(TOPIC_WRITE, topic)
+    assert len(await broker.list_problems()) == 3
+
+
+async def test_names_need_access_to_everything(broker: SecuredBroker) -> None:
+    broker.deny(TOPIC_WRITE, "orders", "User:bob")
+    broker.reject("bob")
+    user = broker.security.create_user(create_acl(CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME))
+    assert await broker.list_problems(user=user) == []
