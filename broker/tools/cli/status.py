@@ -303,7 +303,9 @@ class _Report:
         level, sentences = self._get_level(DISK_PROBLEMS), []
         for row in rows:
             free = free_bytes.get(row["logDir"])
-            sentences.append(row["logDir"] + (":" if free is None else f" has {format_bytes(free)} free."))
+            sentences.append(
+                row["logDir"] + (" cannot be measured." if free is None else f" has {format_bytes(free)} free.")
+            )
             sentences.append(row["summary"].splitlines()[0])
         if fills_soon and level is Level.OK:
             return (
