@@ -98,6 +98,18 @@ def test_missing_compiler_is_named_and_starts_no_build(tmp_path: Path) -> None:
     assert "missing-cc" in read_advice(tmp_path)
 
 
+@pytest.mark.parametrize(("is_clone", "command"), [(True, "make compile"), (False, "sudo make install")])
+def test_advice_names_the_command_that_builds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_clone: bool, command: str
+) -> None:
+    (tmp_path / "src").mkdir()
+    (tmp_path / ("Makefile" if is_clone else "other")).touch()
+    monkeypatch.setattr(_compiled, "ROOT", str(tmp_path / "src"))
+    monkeypatch.setattr(_compiled, "is_compiled", lambda: False)
+    monkeypatch.delenv(_compiled.PURE_ENV_VAR, raising=False)
+    assert command in _compiled.read_advice()
+
+
 def test_second_make_waits_until_the_lock_is_released(tmp_path: Path) -> None:
     locked = [sys.executable, ROOT / "scripts/with_lock.py", tmp_path / "build/lock", "sh", "-c"]
     options = {"cwd": tmp_path, **dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)}

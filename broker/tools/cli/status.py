@@ -311,6 +311,6 @@ class _Report:
             return (
                 Level.WARNING,
                 " ".join(sentences),
-                "Enlarge the disk, or see what grows: `odradek log-dirs forecast`.",
+                "Enlarge it, or find what grows: `odradek log-dirs forecast` covers topics, and `du -x` other files.",
             )
         return level, " ".join(sentences)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -13,17 +15,27 @@ from confluent_kafka.admin import AdminClient
 
 from odradek._properties import parse_properties
 from odradek.broker.tools.installation import certificates
+from odradek.broker.web.console.readers.diagnosis import CACHE_NS
 from tests.integration.installation.conftest import Server
 from tests.support.brokers.process import BrokerFactory, BrokerProcess
 from tests.support.checkers.guides import Terminal
 from tests.support.clients import cli
 from tests.support.clients.raw_client import eventually
 from tests.support.clients.tool_host import CommandResult
+from tests.support.harnesses.clocks import ShiftedClock
 from tests.support.runner.ports import free_port
 
 pytestmark = pytest.mark.single_node("starts its own brokers")
 
 LEVELS = ("ok", "warning", "error")
+FREE_SPACE_SHIM = """
+import os
+_statvfs = os.statvfs
+def statvfs(path):
+    free_mib = os.path.getsize({path!r})
+    return os.statvfs_result((1 << 20, 1 << 20, 10_000, free_mib, free_mib, *_statvfs(path)[5:]))
+os.statvfs = statvfs
+"""
 
 
 def find_faults(result: CommandResult) -> dict[str, str]:
@@ -154,3 +166,29 @@ def test_advice_and_disk_line_fit_the_broker(tmp_path: Path, request: pytest.Fix
     checks = {each["name"]: each for each in report["checks"]}
     assert "PURE=1" in checks["compiled"]["nextStep"]
     assert checks["disk"]["level"] == "error" and checks["disk"]["detail"].count(" free") == 1
+
+
+def test_other_files_that_fill_the_disk_get_one_forecast(broker_factory: BrokerFactory, tmp_path: Path) -> None:
+    """DAY-11: the volume loses 20 MiB a minute."""
+    clock, broker, free = ShiftedClock(tmp_path / "clock"), broker_factory(start=False), tmp_path / "free"
+    with (tmp_path / "clock/sitecustomize.py").open("a") as shim:
+        shim.write(FREE_SPACE_SHIM.format(path=str(free)))
+    free.write_bytes(bytes(3_000))
+    broker.environment.update(clock.environment)
+    broker.start()
+
+    def read_free_mib() -> int:
+        return json.loads(broker.http_get("/status.json"))["inventory"]["log_dirs"][0]["usable_bytes"] >> 20
+
+    for minute in (0, 5, 20):
+        os.truncate(free, 3_000 - 20 * minute)
+        eventually(lambda: read_free_mib() == free.stat().st_size)
+        clock.set(60 * minute)
+        time.sleep(CACHE_NS / 1e9)
+        read_free_mib()  # takes a sample, because the diagnosis has expired
+    url = f"http://127.0.0.1:{broker.http_port}"
+    checks = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)["checks"]
+    [disk] = [
+        each for each in checks if str(broker.data_directory) in each["detail"] and "stalled" not in each["detail"]
+    ]
+    assert disk["level"] == "warning" and "Full in 2" in disk["detail"] and disk["nextStep"]
