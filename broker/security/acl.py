@@ -5,6 +5,7 @@ Source: AclBinding, AclOperation, AclEntry; KIP-140, KIP-290.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple
@@ -164,6 +165,26 @@ def find_pattern_mistake(resource_type: int, name: str, pattern_type: int) -> st
     if (name, pattern_type) == (WILDCARD, PatternType.LITERAL):
         return ""
     is_legal_prefix = pattern_type == PatternType.PREFIXED and name in (".", "..")
+    if name.endswith(".proto"):  # topic ACLs also cover schema subjects, and that of a Protobuf import is a path
+        name = name.replace("/", ".")
     if resource_type == ResourceType.TOPIC and not (is_legal_prefix or is_valid_topic_name(name)):
         return "matches no topic"
     return "matches only names that contain a * character" if WILDCARD in name else ""
+
+
+def find_denial_mistake(principal: str, host: str, permission_type: int) -> str:
+    """Return why a denial does not apply to the clients that it appears to, or ""."""
+    if permission_type != AclPermissionType.DENY:
+        return ""
+    if principal != WILDCARD_PRINCIPAL and not re.fullmatch(r"(?s)User:(?!.*,\s*User:).*[^*]", principal):
+        return "matches no user"
+    # Kafka compares an address with the string that Java formats for the client.
+    is_address = re.fullmatch(r"\d+(\.\d+){3}|(?:(?:0|[1-9a-f][0-9a-f]{0,3})(?::|$)){8}", host)
+    return "" if is_address or host == WILDCARD or "/" in host else "matches no client address"
+
+
+def find_acl_mistake(acl: Acl) -> str:
+    """Return why an ACL does not match the resources or the clients that it appears to, or ""."""
+    return find_pattern_mistake(acl.resource_type, acl.resource_name, acl.pattern_type) or find_denial_mistake(
+        acl.principal, acl.host, acl.permission_type
+    )

@@ -21,6 +21,7 @@ from odradek.broker.security.acl import (
     AclPermissionType,
     PatternType,
     ResourceType,
+    find_denial_mistake,
     find_pattern_mistake,
     parse_pattern,
 )
@@ -93,6 +94,11 @@ class AccessControlEntry(NamedTuple):
     operation: AclOperation
     permission_type: AclPermissionType
 
+    @property
+    def mistake(self) -> str:
+        """Why this denial does not apply to the clients that it appears to, or ""."""
+        return find_denial_mistake(self.principal or "", self.host or "", self.permission_type)
+
     def __str__(self) -> str:
         return (
             f"(principal={self.principal}, host={self.host}, operation={self.operation.name}, "
@@ -119,8 +125,9 @@ def run(arguments: Sequence[str]) -> int:
             acls = describe_acls(client, _select_resources(options) or [ANY_RESOURCE])
         _print_listing(acls, principals, as_json=options.json)
         for resource, entries in sorted((_filter_by_principal(acls, principals) if principals else acls).items()):
-            if entries and resource.mistake:
-                print_warning(to_printable(f"{resource} {resource.mistake}; replace its ACLs"))
+            for entry in sorted(entries):
+                if mistake := resource.mistake or entry.mistake:
+                    print_warning(to_printable(f"the ACL {entry} on {resource} {mistake}"))
         return 0
     requested = _requested_acls(parser, options)
     with open_client(options) as client:
@@ -237,6 +244,11 @@ def _requested_acls(parser: CommandParser, options: Namespace) -> AclsByResource
             acls[resource] = _build_entries(options, operations)
     if options.add and not all(acls.values()):
         parser.error("You must specify one of: --allow-principal, --deny-principal")
+    for entry in (entry for entries in acls.values() for entry in entries if options.add and entry.mistake):
+        raise CommandError(
+            f"the denial for {entry.principal!r} from {entry.host!r} {entry.mistake}. Name one user, as in User:alice, "
+            "or User:* for everyone. A host must be an IPv4 address or a CIDR block, such as 10.1.0.0/16 or ::1/128"
+        )
     return acls
 
 
@@ -326,8 +338,14 @@ def _remove(client: ClusterClient, requested: AclsByResource, options: Namespace
     unused = [each for each in requested if each.mistake and not describe_acls(client, [each])]
     if unused and not options.resource_pattern_type:
         raise CommandError(f"{unused[0]} has no ACLs. For a prefix, add --resource-pattern-type prefixed")
+    # If a mistaken ACL has exactly the given name, keep the corrected one, for which the same options would be used.
+    corrected = [
+        ResourcePattern(each.resource_type, *parse_pattern(each.name or ""))
+        for each in requested
+        if each.mistake and each not in unused and (each.name or "").endswith(WILDCARD)
+    ]
     for resource, entries in requested.items():
-        if resource in unused:
+        if resource in unused or resource in corrected:
             continue
         if options.force or _confirm_removal(resource, entries, as_json=options.json):
             for acl in delete_acls(client, resource, entries):

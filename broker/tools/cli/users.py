@@ -175,7 +175,8 @@ def _describe_acls(user_acls: AclsByResource) -> list[str]:
         )
         suffix = WILDCARD if pattern_type == PatternType.PREFIXED else ""
         line = f"  {resource_type.name.lower().replace('_', ' ')} {name}{suffix}: {operations}"
-        lines.append(to_printable(line + (resource.mistake and f" (warning: this ACL {resource.mistake})")))
+        mistake = resource.mistake or max((entry.mistake for entry in entries), default="")
+        lines.append(to_printable(line + (mistake and f" (warning: this ACL {mistake})")))
     return lines
 
 
@@ -312,10 +313,13 @@ class _Users:
         write_file(pending, files.format_java())
         for mechanism in dict.fromkeys([files.mechanism, *self._mechanisms.get(name, [])]):
             alter_credentials(self._client, name, {mechanism: f"password={files.password}"}, [])
+        was_idempotent = paths.librdkafka.exists() and b"enable.idempotence" in paths.librdkafka.read_bytes()
         written = files.write(paths)
         pending.unlink()
         advice = "Open connections continue, but new ones fail until you restart each client with these files."
         self._report(f"Changed the password of {name}. {advice}", paths=written)
+        if was_idempotent:
+            print_warning(f"producers need {paths.producer} now, because {paths.librdkafka} has lost their settings")
 
     def delete(self) -> None:
         name, user_acls = self._find_user()

@@ -148,8 +148,26 @@ def test_an_existing_mistake_is_flagged_and_can_be_removed(server: Server, kind:
         Request(f"{get_url(server)}/acls?q=User:old", headers={"Authorization": f"Basic {login}"})
     ) as page:
         assert b"badge warning" in page.read().partition(b"hr.*")[2]
+    run(server, f"acls add --deny-principal User:old --{kind} hr.* {PREFIXED}")
     run(server, f"acls remove --force --{kind} hr.* {PREFIXED * (pattern_type == 'prefixed')}")
-    assert "hr.*" not in run(server, "acls list")
+    listing = run(server, "acls list")
+    assert "hr.*" not in listing and "name=hr.," in listing, "the corrected denial remains"
+    run(server, f"acls remove --force --{kind} hr.* {PREFIXED}")
+
+
+def test_a_denial_that_matches_no_client_is_refused_and_flagged(server: Server) -> None:
+    for client in ("User:u*", "User:a,User:b", "user:a", *(f"User:a --deny-host {h}" for h in ("10.0.*", "db", "::1"))):
+        expect_refusal(server, f"acls add --topic t --deny-principal {client}")
+    for client in ("User:CN=*.example.org,O=a", "User:a --deny-host ::1/128 --deny-host 0:0:0:0:0:0:0:1"):
+        run(server, f"acls add --topic t --deny-principal {client}")
+    run(server, "users create setter --consume common/money.proto", "acls add --allow-principal User:setter --cluster")
+    assert "warning" not in run(server, "acls list --topic t", "acls list --topic common/money.proto")
+    client = admin.AdminClient(read_librdkafka_file("setter"))
+    [future] = client.create_acls([admin.AclBinding("topic", "t", "literal", "User:u*", "*", "all", "deny")]).values()
+    future.result(60)
+    eventually(lambda: "User:u*" in server.run("status", "--json").out, timeout_s=60)
+    assert all("matches no user" in run(server, command) for command in ("acls list", "users list"))
+    run(server, "acls remove --force --topic t")
 
 
 def test_a_monitor_reads_lag_and_cannot_disturb_a_group(server: Server) -> None:

@@ -102,7 +102,9 @@ def test_a_chosen_password_needs_no_escaping(server: Server, monkeypatch: pytest
     server.run("users", "create", "quoted", "--produce", "quoted")
     Path("old.properties").write_text(Path("quoted.properties").read_text())
     monkeypatch.setattr("sys.stdin", io.StringIO('a "b" \\ #c=d,iterations=1];é\n'))
-    assert not server.run("users", "set-password", "quoted", "--password-stdin").code
+    Path("quoted.librdkafka.conf").write_text("enable.idempotence=true\n")  # as version 0.4.0 wrote it
+    result = server.run("users", "set-password", "quoted", "--password-stdin")
+    assert not result.code and "quoted.producer.conf" in result.err
     assert can_log_in("quoted.properties") and not can_log_in("old.properties")
     assert Producer(read_librdkafka_file("quoted")).list_topics(timeout=60).brokers
     monkeypatch.setattr("sys.stdin", io.StringIO("a\nssl.ca.location=other\n"))

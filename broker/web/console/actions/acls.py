@@ -28,6 +28,7 @@ from odradek.broker.security.acl import (
     PatternType,
     Permission,
     ResourceType,
+    find_acl_mistake,
     find_pattern_mistake,
     parse_pattern,
 )
@@ -87,7 +88,7 @@ def build_acl_row(acl: Acl) -> AclRow:
         operation=AclOperation(acl.operation).name,
         host=acl.host,
         digest=_compute_digest(acl),
-        mistake=find_pattern_mistake(acl.resource_type, acl.resource_name, acl.pattern_type),
+        mistake=find_acl_mistake(acl),
     )
 
 

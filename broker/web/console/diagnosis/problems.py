@@ -331,9 +331,8 @@ class Problem(Enum):
     INEFFECTIVE_ACL = ProblemType(
         _WARNING,
         "",
-        "The ACLs page and odradek users list mark them. Add each with the intended name or prefix, and remove the "
-        "old one.",
-        "The broker does not expand * or split lists in a stored name, so a denial with such a name has no effect.",
+        "The ACLs page and odradek users list mark every such ACL. Add a corrected ACL, and remove the old one.",
+        "The broker does not expand *, split lists or resolve host names in an ACL, so such a denial has no effect.",
     )
     JWKS_FAILING = ProblemType(
         _WARNING, "JwksRefreshFailing", "Check sasl.oauthbearer.jwks.endpoint.url. The broker log has the reason."

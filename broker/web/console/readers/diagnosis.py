@@ -19,7 +19,7 @@ from odradek.broker.monitoring.health_sampling import sample_health
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.runtime.slicing import TimeSlice, sliced
-from odradek.broker.security.acl import AclPermissionType, ResourceType, find_pattern_mistake
+from odradek.broker.security.acl import AclPermissionType, ResourceType, find_acl_mistake
 from odradek.broker.web.console.diagnosis.disks import describe_disk_usage
 from odradek.broker.web.console.diagnosis.groups import check_consumption, check_not_ready, check_rebalances
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, get_visibility
@@ -210,15 +210,15 @@ async def _check_mirrors(components: MonitoredComponents) -> list[Finding]:
 async def _check_acls(coordinators: Coordinators) -> list[Finding]:
     """Find ACLs with a mistake. An ALLOW rule can be deliberate for a group, or for a schema subject that is a path."""
     found = [
-        f"{shorten_name(acl.resource_name)} for {shorten_name(acl.principal)} {mistake}"
+        f"The ACL on {shorten_name(acl.resource_name)} for {shorten_name(acl.principal)} {mistake}"
         async for acl in sliced(coordinators.image.access.acls.values())
-        if (mistake := find_pattern_mistake(acl.resource_type, acl.resource_name, acl.pattern_type))
+        if (mistake := find_acl_mistake(acl))
         and (
             acl.permission_type == AclPermissionType.DENY
             or (acl.resource_type == ResourceType.TOPIC and "/" not in acl.resource_name)
         )
     ]
-    message = f"The name in {pluralize(len(found), 'ACL')} is probably a mistake"
+    message = f"Found {pluralize(len(found), 'ACL')} with a probable mistake"
     return [Finding(Problem.INEFFECTIVE_ACL, message, Visibility.CLUSTER, detail=f"{each}.") for each in found[:1]]
 
 
