@@ -311,6 +311,6 @@ class _Report:
             return (
                 Level.WARNING,
                 " ".join(sentences),
-                "Enlarge it, or find what grows: `odradek log-dirs forecast` covers topics, and `du -x` other files.",
+                "Enlarge the disk, or find what grows with `odradek log-dirs forecast` and `du -x`.",
             )
         return level, " ".join(sentences)

@@ -10,6 +10,8 @@ from odradek.broker.security.audit import CURRENT_EVENT_NS, MAX_OCCURRENCES
 from odradek.broker.web.console.diagnosis.problems import Finding, Problem
 from odradek.broker.web.console.model import DenialRow, FailedLoginRow, ListenerRow, SecuritySummary, Visibility
 
+MAX_LISTED_LOGINS, MAX_NAME_LENGTH, MAX_REASON_LENGTH = 4, 40, 120
+
 
 def read_security(components: MonitoredComponents, *, includes_events: bool) -> SecuritySummary | None:
     """Describe the broker's security.
@@ -73,11 +75,15 @@ def check_access(components: MonitoredComponents) -> Iterator[Finding]:
         count = sum(now_ns - time_ns < CURRENT_EVENT_NS for time_ns in times_ns)
         return count >= (MAX_OCCURRENCES if is_routine else 1)
 
-    for (user, host, listener, _, reason), times_ns in security.audit.recent_failed_logins:
-        if is_current(times_ns, is_routine=not user):
-            client = f"User “{user}”" if user else "A client"
-            message = f"{client} failed to log in from {host} on the listener {listener}: {reason}"
-            yield Finding(Problem.LOGINS_FAILING, message, Visibility.EVERYTHING)
+    # Anyone can fail to log in with any name, so these failures share one finding, whose input is short and quoted.
+    recent = security.audit.recent_failed_logins
+    if logins := [login for login, times_ns in recent if is_current(times_ns, is_routine=not login.user)]:
+        clients = dict.fromkeys(
+            f"{repr(each.user[:MAX_NAME_LENGTH]) if each.user else 'a client'} from {each.host}" for each in logins
+        )
+        listed = ", ".join([*clients][:MAX_LISTED_LOGINS]) + " and others" * (len(clients) > MAX_LISTED_LOGINS)
+        message = f"Logins have failed for {listed}. The latest reason is {logins[0].reason[:MAX_REASON_LENGTH]!r}"
+        yield Finding(Problem.LOGINS_FAILING, message, Visibility.EVERYTHING)
     for (principal, host, permission, name), times_ns in security.audit.recent_denials:
         is_routine = permission == CLUSTER_DESCRIBE or permission.operation == AclOperation.DESCRIBE_CONFIGS
         is_allowed = authorizer is None or authorizer.authorize(principal, host, permission, name, None)

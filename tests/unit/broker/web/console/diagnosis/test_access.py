@@ -72,7 +72,7 @@ async def test_hostile_client_is_bounded_and_hides_no_other(broker: SecuredBroke
         broker.deny(TOPIC_WRITE, name, "User:eve")
         broker.reject(name)
     problems = await broker.list_problems()
-    assert len(problems) <= 20 and any("orders" in each for each in problems)
+    assert len(problems) <= 11 and any("orders" in each for each in problems)
     assert all(each.isprintable() and len(each) < 400 for each in problems)
 
 
