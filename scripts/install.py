@@ -57,10 +57,12 @@ UNIT = Path("/etc/systemd/system/odradek.service")
 class Prefix:
     """The versions that are installed under one prefix."""
 
-    def __init__(self, path: Path) -> None:
-        """Create the directories and lock them until this process exits."""
+    def __init__(self, path: Path, *, may_create: bool) -> None:
+        """Lock the versions until this process exits."""
         self._command, self._library = path / "bin/odradek", path / "lib/odradek"
         self._previous = self._library / "previous"
+        if not (may_create or self._library.exists()):
+            sys.exit(f"odradek: nothing is installed in {path}; pass the PREFIX of `make install`")
         for directory in (self._command.parent, self._library):
             with suppress(PermissionError):
                 directory.mkdir(parents=True, exist_ok=True)
@@ -229,12 +231,14 @@ def main() -> None:
     parser.add_argument("prefix", type=lambda text: Path(text).expanduser().resolve())
     parser.add_argument("--pure", action="store_true", help="do not compile")
     options = parser.parse_args()
+    if os.environ.get("DESTDIR"):
+        sys.exit("odradek: DESTDIR is not supported, because a virtual environment cannot be moved; use PREFIX")
     os.umask(0o022)
     if options.action == "install":
         check_system_packages(is_pure=options.pure)
-        Prefix(options.prefix).install(is_pure=options.pure)
+        Prefix(options.prefix, may_create=True).install(is_pure=options.pure)
     else:
-        getattr(Prefix(options.prefix), options.action)()
+        getattr(Prefix(options.prefix, may_create=False), options.action)()
 
 
 if __name__ == "__main__":

@@ -37,8 +37,10 @@ def test_only_a_working_version_becomes_current_and_only_unused_ones_are_removed
     """If these tests use compiled modules, the installation is compiled too, and reuses them."""
     prefix, command = tmp_path / "my prefix", tmp_path / "my prefix/bin/odradek"
     option, form = f"PREFIX={prefix}", "compiled" if _compiled.is_compiled() else "pure"
-    assert "no previous version" in make("rollback", option, status=2)
+    assert "nothing is installed" in make("uninstall", option, status=2)
+    assert "DESTDIR" in make("install", option, "DESTDIR=package", status=2) and not prefix.exists()
     running, unused = add_version(prefix, "0.1.0"), add_version(prefix, "0.2.0")
+    assert "no previous version" in make("rollback", option, status=2)
     (data := prefix / "lib/odradek/data").mkdir()
 
     with subprocess.Popen([running / "python"], stdin=subprocess.PIPE):

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 DEFAULT_USER = "odradek"
 RENEWAL_DAYS = 90
+INSTALLED_UNIT = Path("/etc/systemd/system/odradek.service")
 CREATION_OPTIONS = (
     "port",
     "http-port",
@@ -223,7 +224,7 @@ def _create(options: Namespace) -> None:
             "--disk-budget requires --restic, or --backup-dir on another disk, because the logs leave no space for a "
             "backup"
         )
-    keys = options.directory / "tls"  # a repeated command keeps their owner as the service's user
+    keys = options.directory / "tls"  # their owner remains the service's user, who can edit the stored options
     installation = Installation(
         directory=options.directory,
         options=_format_options(options),
@@ -231,7 +232,7 @@ def _create(options: Namespace) -> None:
         port=options.port or DEFAULT_PORT,
         http_port=options.http_port or DEFAULT_HTTP_PORT,
         registry_port=options.schema_registry,
-        user=_find_user(options.user or (str(keys.stat().st_uid) if keys.exists() else None)),
+        user=_find_user(str(keys.stat().st_uid) if keys.exists() else options.user),
         backup_dir=backup_dir,
         repository=repository,
         has_authority=options.certificate is None,
@@ -275,7 +276,7 @@ def _describe_update(installation: Installation, has_changed: bool) -> list[str]
     return [
         f"The installation in {directory} already exists. " + ("Updated its units." if has_changed else "No change."),
         "",
-        "To use its units, run:",
+        "If you have edited an installed unit, first move your changes to `sudo systemctl edit UNIT`. Then run:",
         "",
         f"    sudo cp --backup {directory}/systemd/* /etc/systemd/system/",
         "    sudo systemctl daemon-reload",
@@ -326,7 +327,7 @@ def _describe_backup_limit(installation: Installation) -> Iterator[str]:
 
 def _check_installation(installation: Installation) -> Iterator[str]:
     """Yield a warning for each fault of this machine that would make the next steps fail."""
-    from odradek.broker.tools.installation.layout import CONFIG_FILE, UNIT_DIR
+    from odradek.broker.tools.installation.layout import CONFIG_FILE
 
     user, host = installation.user, installation.hosts[0]
 
@@ -346,11 +347,8 @@ def _check_installation(installation: Installation) -> Iterator[str]:
     elif not succeeds("test", "-w", f"{installation.backup_dir}/."):
         yield f"backups will fail until you run: sudo install -d -m 700 -o {user.pw_name} {installation.backup_dir}"
     with suppress(OSError):
-        if f" {installation.directory}/" not in (unit := UNIT_DIR / "odradek.service").read_text(errors="replace"):
-            yield f"{unit} serves another directory; to keep that service, rename the new units first"
-        else:
-            for name, line in installation.find_custom_settings():
-                yield f"only the installed {name} has {line}; to keep that, add it with `sudo systemctl edit {name}`"
+        if f" {installation.directory}/" not in INSTALLED_UNIT.read_text(errors="replace"):
+            yield f"{INSTALLED_UNIT} serves another directory; to keep that service, rename the new units first"
     with suppress(OSError):
         devices = {path.stat().st_dev for path in (installation.backup_dir, installation.directory / "data")}
         if installation.disk_budget_percent > 0 and len(devices) == 1 and not installation.repository:

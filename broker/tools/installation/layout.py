@@ -9,10 +9,9 @@ from __future__ import annotations
 import fcntl  # noqa: TID251 - the portable lock needs a writable file, and this locks a directory
 import os
 import pwd
-import re
 import shlex
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,7 +27,6 @@ from odradek.config.loader import INIT_HEADER
 ADMIN, METRICS_USER = "admin", "prometheus"
 CONFIG_FILE, ADMIN_FILE, CA_FILE = "server.properties", "admin.properties", "ca.pem"
 STAGING_DIR = ".init"
-UNIT_DIR = Path("/etc/systemd/system")
 SERVICE_ENTRIES = (CONFIG_FILE, ADMIN_FILE, "backups", "data", "tls")
 """The entries that belong to the service's user. That user cannot change the others, such as the unit files."""
 
@@ -225,17 +223,6 @@ class Installation:
                 write_file(path, text, 0o644)
                 has_changed = True
         return has_changed
-
-    def find_custom_settings(self) -> Iterator[tuple[str, str]]:
-        """Yield the unit name and the line of each installed setting that would be lost by copying the units."""
-        for name, text in self._format_units().items():
-            with suppress(OSError):
-                generated = {*re.split(r"[\s=]-?", text), f"{self.directory}/backups"}
-                for line in (UNIT_DIR / name).read_text(errors="replace").splitlines():
-                    # Releases differ in their commands and restart policies.
-                    is_setting = re.match(r"(?!Exec|Restart)\w+=", line)
-                    if is_setting and not generated.issuperset(re.split(r"[\s=]-?", line)):
-                        yield name, line
 
     def _move_into_place(self, staging: Path) -> None:
         for source in sorted(staging.iterdir(), key=lambda path: path.name == CONFIG_FILE):

@@ -197,7 +197,6 @@ def test_installation_of_0_4_0_gets_the_new_units(tmp_path: Path, monkeypatch: p
         )
         server.run(f"apt-get update; apt-get install -y python3-venv; cd {CLONE}\n{install}", is_online=True)
         administrator.run(set_up)
-        server.run("sed -i 's|^ReadWritePaths=.*|& /opt|' /etc/systemd/system/odradek.service")
 
         with run_applications(administrator, tmp_path) as workload:
             administrator.publish(version=NEXT_VERSION)
@@ -205,8 +204,6 @@ def test_installation_of_0_4_0_gets_the_new_units(tmp_path: Path, monkeypatch: p
             assert "upgrade.md" in administrator.follow("install", "Install on a server", is_online=True)
             server.run("systemctl start odradek-backup")
             assert administrator.get_broker_version() == "0.4.0"
-            [warning] = re.findall("warning.*installed.*", server.run("odradek init /srv/odradek 2>&1"), re.IGNORECASE)
-            assert "ReadWritePaths=/srv/odradek/data /opt" in warning
             check_one_restart(administrator, workload, "Update the units", NEXT_VERSION)
             for version in ("0.4.0", NEXT_VERSION):
                 server.run("systemctl start odradek-backup")

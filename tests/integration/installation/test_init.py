@@ -62,6 +62,10 @@ def test_existing_files_are_never_changed() -> None:
     before = read_tree(Path("new"))
     assert "already exists" in cli.run(*INIT)
     assert "other options" in cli.run_expecting_error(*INIT, "--strict-retention")
+    config = Path("new/server.properties")
+    config.write_text(config.read_text().replace(f"--user={os.geteuid()}", "--user=4321"))
+    cli.run("init", "new")  # the service's user owns that file, but cannot choose another user for the units
+    config.write_bytes(before[config])
     assert read_tree(Path("new")) == before
     Path("new/server.properties").unlink()
     assert "must be empty" in cli.run_expecting_error(*INIT)
