@@ -18,7 +18,7 @@ from typing import NoReturn, Protocol
 import uvloop
 
 from odradek._extras import MissingExtra
-from odradek._platform import raise_fd_limit
+from odradek._platform import load_c_library, raise_fd_limit
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.runtime.errors import BrokerStopping, OperationalError, format_startup_error
 from odradek.broker.runtime.executors import set_gil_switch_interval
@@ -114,6 +114,7 @@ def run(
         The process exit status.
     """
     set_gil_switch_interval()
+    load_c_library()
     configure_logging(sys.stdout)
     set_initial_levels(build_broker_config(resolver).logger_levels)
     status = uvloop.run(_serve(resolver, listener or StderrStartupListener(), create_broker, stop_signals))

@@ -318,6 +318,11 @@ def _linux_function(name: str) -> Any:
     return getattr(ctypes.CDLL(None, use_errno=True), name, None)
 
 
+def load_c_library() -> None:
+    """Import what the write path needs, because a system upgrade can remove Python's library under a running broker."""
+    _linux_function("sched_getcpu")
+
+
 def use_single_heap() -> None:
     """Make future threads share glibc's main heap, so that each does not keep its own reserve of freed memory.
 

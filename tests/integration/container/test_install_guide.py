@@ -7,6 +7,7 @@ import shlex
 import shutil
 import socket
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -105,7 +106,7 @@ def run_applications(administrator: Administrator, directory: Path) -> Iterator[
         ("java", "consumer"): "app.properties",
         ("librdkafka", "producer"): "app.producer.conf"
         if Path("app.producer.conf").exists()
-        else "app.librdkafka.conf",
+        else "app.librdkafka.conf",  # 0.4.0
         ("librdkafka", "consumer"): "app.librdkafka.conf",
     }
     settings = {client: read_property_file(name) for client, name in files.items()}
@@ -143,15 +144,21 @@ def check_that_the_broker_keeps_its_version(administrator: Administrator, old_ve
 
 
 def check_python_upgrade(administrator: Administrator) -> None:
-    """DAY-03: another default version has no effect, and one line names the remedy for a removed version."""
+    """DAY-03: another default version has no effect. After a removal, clients continue, and one line has the remedy."""
     server = administrator.server
     python = server.run("readlink -f /usr/bin/python3").strip()
-    server.run("ln -sf false /usr/bin/python3; systemctl restart odradek; systemctl start odradek-backup")
-    server.run(f"mv {python} /root/python; ! systemctl start odradek-backup || false")
+    library = python.replace("/bin/", "/lib/")
+    server.run("ln -sf false /usr/bin/python3; systemctl start odradek-backup; systemctl restart odradek")
+    server.run(f"mv {python} /root/python; mv {library} /root/library")
+    client = (sys.executable, "-m", "odradek")
+    server.run_client(*client, "produce", "new", "--command-config", "app.properties", stdin="a\n" * 1000)
+    consume = ("consume", "new", "--from-beginning", "--exit-at-end", "--command-config", "app.properties")
+    assert server.run_client(*client, *consume) == "a\n" * 1000
+    server.run("! systemctl start odradek-backup || false")
     [error] = server.run("! odradek --version 2>&1 || false").splitlines()
     assert python in error and "sudo make install" in error
     eventually(lambda: error in server.run("journalctl --no-pager -u odradek-backup"))
-    server.run(f"mv /root/python {python}; ln -sf {python} /usr/bin/python3")
+    server.run(f"mv /root/python {python}; mv /root/library {library}; ln -sf {python} /usr/bin/python3")
 
 
 @pytest.mark.parametrize("suite", ["bookworm", pytest.param("trixie", marks=pytest.mark.full)])
