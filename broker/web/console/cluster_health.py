@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import chain
 
+from odradek.broker.web.console import PagePath
 from odradek.broker.web.console.context import PageContext
 from odradek.broker.web.console.diagnosis.problems import get_visibility
 from odradek.broker.web.console.model import RequestErrorRow
@@ -16,7 +17,7 @@ from odradek.broker.web.console.readers.request_errors import read_request_error
 async def gather_issues(page: PageContext) -> None:
     """Find the problems that the user of `page` may see, for `read_broker_summary` during the current request."""
     by_node, silent_ids = await read_from_peers(page, read_issues)
-    issues = await diagnose(page.components, page.user)
+    issues = await diagnose(page.components, page.user, may_be_stale=page.request.route != PagePath.STATUS)
     issues += (issue._replace(node_id=node_id) for node_id, found in sorted(by_node.items()) for issue in found)
     for finding in check_members(page.components, silent_ids):
         issues += filter(None, [finding.to_issue(page.user, get_visibility(page.user))])

@@ -37,7 +37,10 @@ def encode_json(value: Any) -> bytes:
 
 def _to_json_value(value: Any) -> Any:
     if isinstance(value, BrokerHealth):
-        listed = value._replace(issues=value.issues[:ROWS_PER_PAGE])
+        # The first issue of each kind precedes all others, so that a frequent kind hides no other one.
+        first = {issue.kind: issue for issue in reversed(value.issues)}
+        issues = sorted(value.issues, key=lambda issue: issue is not first[issue.kind])
+        listed = value._replace(issues=tuple(issues[:ROWS_PER_PAGE]))
         return {"is_ready": value.is_ready, "level": value.level.value, **_to_json_object(listed)}
     if isinstance(value, dict):
         return {name: _to_json_value(field) for name, field in value.items()}

@@ -67,11 +67,14 @@ class _Cache:
 _caches: WeakKeyDictionary[MonitoredComponents, _Cache] = WeakKeyDictionary()
 
 
-async def diagnose(components: MonitoredComponents, user: HttpUser) -> list[HealthIssue]:
-    """Return the problems in `components` that `user` may see, except for those of `check_broker`."""
+async def diagnose(components: MonitoredComponents, user: HttpUser, *, may_be_stale: bool = True) -> list[HealthIssue]:
+    """Return the problems in `components` that `user` may see, except for those of `check_broker`.
+
+    If `may_be_stale`, a large broker returns its previous findings instead of waiting for new ones.
+    """
     cache = _caches.setdefault(components, _Cache())
     age_ns = components.clock.monotonic_ns() - cache.refreshed_ns
-    if age_ns >= (MAX_STALE_NS if components.is_large else CACHE_NS):
+    if age_ns >= (MAX_STALE_NS if may_be_stale and components.is_large else CACHE_NS):
         await asyncio.shield(start_diagnosis(components))
     elif age_ns >= BACKGROUND_REFRESH_NS:
         start_diagnosis(components)

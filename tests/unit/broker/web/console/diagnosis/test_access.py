@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,9 @@ from odradek.broker.security.acl import (
     TOPIC_WRITE,
     Permission,
 )
+from odradek.broker.web.console.diagnosis.problems import Finding, Problem
 from odradek.broker.web.console.readers.diagnosis import read_issues
-from odradek.broker.web.server import HttpUser
+from odradek.broker.web.server import HttpRequest, HttpUser
 from tests.support.harnesses.console import StatusHarness
 from tests.support.harnesses.monitored_security import FakeSecurity, create_acl
 
@@ -90,3 +92,24 @@ async def test_names_need_access_to_everything(broker: SecuredBroker) -> None:
     broker.reject("bob")
     user = broker.security.create_user(create_acl(CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME))
     assert await broker.list_problems(user=user) == []
+
+
+async def test_status_of_a_large_broker_is_current_and_lists_every_kind_first(
+    broker: SecuredBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    findings: list[Finding] = []
+
+    async def find_problems(components: object) -> list[Finding]:
+        return list(findings)
+
+    async def list_kinds() -> list[str]:
+        broker.harness.host.timers.advance_ms(1_000)
+        response = await broker.harness.pages.handle(HttpRequest("/status.json", "", ""))
+        return [issue["kind"] for issue in json.loads(response.body)["broker"]["health"]["issues"]]
+
+    monkeypatch.setattr("odradek.broker.monitoring.components.LARGE_BROKER_SIZE", -1)
+    monkeypatch.setattr("odradek.broker.web.console.readers.diagnosis._find_problems", find_problems)
+    assert await list_kinds() == []
+    findings += [Finding(Problem.PARTITIONS_UNAVAILABLE, str(index)) for index in range(100)]
+    broker.deny(TOPIC_WRITE, "orders")
+    assert (await list_kinds())[:2] == ["partitions_unavailable", "operations_denied"]
