@@ -318,6 +318,8 @@ class _Users:
         pending.unlink()
         advice = "Open connections continue, but new ones fail until you restart each client with these files."
         self._report(f"Changed the password of {name}. {advice}", paths=written)
+        if "," in files.bootstrap_servers:
+            print_warning(f"in a cluster, clients of {paths.producer.name} close idle connections within two seconds")
         if was_idempotent:
             print_warning(f"producers need {paths.producer} now, because {paths.librdkafka} has lost their settings")
 

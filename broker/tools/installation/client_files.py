@@ -79,6 +79,8 @@ class ClientFiles:
         """Return a Java properties file. It refers to no other file, so it can be copied anywhere."""
         login = f"username={quote_option(self.user)} password={quote_option(self.password)}"
         properties = self._get_common_properties() | {"sasl.jaas.config": f"{SCRAM_LOGIN_MODULE} required {login};"}
+        # A consumer that may not create a missing topic would fail instead of waiting for it.
+        properties["allow.auto.create.topics"] = "false"
         if self.ca_pem:
             for prefix in ("", "schema.registry.") if self.registry_url else ("",):
                 properties[f"{prefix}ssl.truststore.type"] = "PEM"

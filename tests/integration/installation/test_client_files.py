@@ -24,6 +24,7 @@ from tests.integration.installation.conftest import Server
 from tests.support.checkers.guides import Terminal
 from tests.support.clients.client_host import ClientHost
 from tests.support.clients.raw_client import eventually
+from tests.support.clients.stock import java
 from tests.support.runner.prerequisites import require_program
 from tests.support.runner.sweeps import IS_FULL_SIZE, SEED, sized
 
@@ -281,3 +282,15 @@ def test_only_the_producer_file_has_more_than_the_connection_settings(servers: s
     assert {key.split(".")[0] for key in common} == {"bootstrap", "security", "sasl"}
     assert common.items() < producer.items() and producer["enable.idempotence"] == "true"
     assert ("connections.max.idle.ms" in producer) == ("," in servers)
+
+
+@pytest.mark.jvm
+def test_a_java_consumer_waits_for_a_topic_that_it_may_not_create(server: Server) -> None:
+    server.run("users", "create", "early", "--consume", "late", "--group", "early")
+    config = read_property_file("early.properties")
+    with closing(ClientHost()) as host:
+        consumer = java.JavaConsumer(host, config.pop("bootstrap.servers"), group_id="early", **config, **GROUP)
+        with consumer:
+            consumer.subscribe("late")
+            eventually(lambda: "Stable" in server.run("groups", "describe", "early", "--state").out, timeout_s=60)
+            assert "User:early was denied" not in server.run("status").out
