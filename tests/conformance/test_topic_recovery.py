@@ -39,7 +39,7 @@ def test_recover_one_deleted_topic(tmp_path: Path) -> None:
     choose_backup = code_blocks("how-to/production", heading="Restore the backup")[0]
     variables = "\n".join(check_copy.splitlines()[:2])
     terminal = Terminal(tmp_path)
-    terminal.install()
+    terminal.install_and_log_in("odradek.schema.registry.listener=127.0.0.1:8081\n")
     records = [{"partition": index % 2, "timestamp": 1000 + index, "value": f"order-{index}"} for index in range(20)]
     terminal.save("orders.json", *(f"{json.dumps(record)}\n" for record in records))
     terminal.save("deletion.json", '{"version": 1, "partitions": [{"topic": "orders", "partition": 0, "offset": 3}]}')

@@ -209,7 +209,8 @@ class Installation:
         if (options := read_options(self.directory)) != self.options:
             raise InstallationError(
                 f"{self.directory} already has a config with other options ({shlex.join(options or ['unknown'])}); "
-                "nothing was changed. Edit its server.properties, or delete the directory if you have not used it yet"
+                "nothing was changed. Use an empty directory, or edit server.properties"
+                + (f": odradek.schema.registry.listener=0.0.0.0:{self.registry_port}" if self.registry_port else "")
             )
         if self.repository and (installed := restic.ResticRepository.load(self.directory)) is None:
             self.repository.install(self.directory)

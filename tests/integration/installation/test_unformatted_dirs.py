@@ -70,6 +70,20 @@ def test_another_directory_is_formatted_only_on_request(terminal: Terminal, tmp_
     assert list(disk.glob("orders-*"))
 
 
+def test_a_backup_is_restored_with_several_disks(terminal: Terminal, tmp_path: Path) -> None:
+    serve = f"{SERVE} --override log.dirs=/srv/odradek/data,/disk2"
+    login = "--command-config admin.properties"
+    with terminal.serving(f"{serve} --override odradek.log.dir.auto.format=true"):
+        terminal.run(f"odradek topics create orders --partitions 2 {login}", f"seq 9 | odradek produce orders {login}")
+        terminal.run(f"odradek backup create backups/odradek.tar {login}", f"seq 9 | odradek produce orders {login}")
+    assert list(tmp_path.glob("disk2/orders-*"))
+    from_file, _, restore, *_ = code_blocks("how-to/production", heading="Restore the backup")
+    [move] = code_blocks("how-to/log-directories", heading="Restore a backup")
+    terminal.run("systemctl() { :; }", from_file, restore, move)
+    with terminal.serving(serve):
+        assert len(terminal.run(f"odradek consume orders --from-beginning --exit-at-end {login}").split()) == 9
+
+
 def test_a_broker_runs_without_an_unmounted_disk_that_is_removed_from_the_config(terminal: Terminal) -> None:
     both = f"{SERVE} --override log.dirs=/srv/odradek/data,/disk2"
     unavailable = "odradek topics --describe --unavailable-partitions --command-config admin.properties"
