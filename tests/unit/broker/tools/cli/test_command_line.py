@@ -29,7 +29,7 @@ def started_configs(monkeypatch):
     """Replace the broker with a stub that records its config resolver and exits with 7."""
     resolvers = []
 
-    def run(resolver):
+    def run(resolver, *, stop_signals):
         resolvers.append(resolver)
         return 7
 
