@@ -59,7 +59,7 @@ class Prefix:
 
     def __init__(self, path: Path, *, may_create: bool) -> None:
         """Lock the versions until this process exits."""
-        self._command, self._library = path / "bin/odradek", path / "lib/odradek"
+        self._command, self._library = path / "bin/odradek", (path / "lib/odradek").resolve()
         self._previous = self._library / "previous"
         if not (may_create or self._library.exists()):
             sys.exit(f"odradek: nothing is installed in {path}; pass the PREFIX of `make install`")

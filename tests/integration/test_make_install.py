@@ -27,7 +27,7 @@ def make(*arguments: str, directory: Path = ROOT, status: int = 0) -> str:
 
 def add_version(prefix: Path, name: str) -> Path:
     """Create a version whose interpreter is `cat`."""
-    (version := prefix / f"lib/odradek/{name}-00000000").mkdir(parents=True)
+    (version := (prefix / "lib").resolve() / f"odradek/{name}-00000000").mkdir(parents=True)
     (version / "odradek").symlink_to(shutil.which("true"))
     (version / "python").symlink_to(shutil.which("cat"))
     return version
@@ -39,6 +39,8 @@ def test_only_a_working_version_becomes_current_and_only_unused_ones_are_removed
     option, form = f"PREFIX={prefix}", "compiled" if _compiled.is_compiled() else "pure"
     assert "nothing is installed" in make("uninstall", option, status=2)
     assert "DESTDIR" in make("install", option, "DESTDIR=package", status=2) and not prefix.exists()
+    prefix.mkdir()
+    (prefix / "lib").symlink_to(tmp_path / "other disk")
     running, unused = add_version(prefix, "0.1.0"), add_version(prefix, "0.2.0")
     assert "no previous version" in make("rollback", option, status=2)
     (data := prefix / "lib/odradek/data").mkdir()
@@ -57,7 +59,7 @@ def test_only_a_working_version_becomes_current_and_only_unused_ones_are_removed
     subprocess.run(f"git ls-files -co --exclude-standard | tar -cT - | tar -xC {broken}", shell=True, cwd=ROOT)
     (broken / "broker/server/broker.py").write_text("raise SystemExit")
     assert "testing a temporary broker failed" in make("install", option, "PURE=1", directory=broken, status=2)
-    assert command.resolve() == current and {*current.parents[1].iterdir()} == {current.parent, data}
+    assert command.resolve() == current and {*current.parents[1].iterdir()} == {current.parent, data.resolve()}
 
     make("uninstall", option)
     assert {*prefix.glob("*/*"), *prefix.glob("*/*/*")} == {data.parent, data}
