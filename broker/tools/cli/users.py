@@ -319,9 +319,9 @@ class _Users:
         advice = "Open connections continue, but new ones fail until you restart each client with these files."
         self._report(f"Changed the password of {name}. {advice}", paths=written)
         if "," in files.bootstrap_servers:
-            print_warning(f"in a cluster, clients of {paths.producer.name} close idle connections within two seconds")
+            print_warning(f"in a cluster, clients of {paths.transactional.name} reconnect after two idle seconds")
         if was_idempotent:
-            print_warning(f"producers need {paths.producer} now, because {paths.librdkafka} has lost their settings")
+            print_warning(f"producers now need {paths.producer} or {paths.transactional} instead of {paths.librdkafka}")
 
     def delete(self) -> None:
         name, user_acls = self._find_user()
@@ -418,6 +418,13 @@ class _Users:
     def _report(self, summary: str, user_acls: AclsByResource | None = None, paths: Sequence[Path] = ()) -> None:
         if self._options.json:
             return print_json({"user": self._options.name, "files": list(map(os.fspath, paths))})
-        labels = ("Java and odradek", "librdkafka and kcat", "librdkafka producers", "Environment", "CA certificate")
+        labels = (
+            "Java and odradek",
+            "librdkafka and kcat",
+            "librdkafka producers",
+            "  with transactions",
+            "Environment",
+            "CA certificate",
+        )
         print_lines([summary, *_describe_acls(user_acls or {})])
         print_lines(f"{label + ':':<23}{path}" for label, path in zip(labels, paths, strict=False))

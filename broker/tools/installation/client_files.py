@@ -22,14 +22,14 @@ from odradek.broker.security.jaas import SCRAM_LOGIN_MODULE, quote_option
 DEFAULT_MECHANISM = "SCRAM-SHA-512"
 
 _HEADER = "# `odradek users set-password` replaces this file. A path is relative to the client's working directory.\n"
-_PRODUCER_SETTINGS = """\
-enable.idempotence=true
+_PRODUCER_SETTINGS = "enable.idempotence=true\n"
+_TRANSACTION_SETTINGS = """\
 # Without this setting, a transaction hangs after a broker restart (librdkafka issue 5511).
 # Remove it for librdkafka before 2.10, which does not need it.
 metadata.recovery.strategy=none
 reconnect.backoff.max.ms=200
 """
-_CLUSTER_PRODUCER_SETTINGS = """\
+_CLUSTER_TRANSACTION_SETTINGS = """\
 # The same issue makes a transaction hang after a broker has left the cluster, until another connection closes.
 connections.max.idle.ms=2000
 """
@@ -46,13 +46,14 @@ class ClientPaths(NamedTuple):
     java: Path
     librdkafka: Path
     producer: Path
+    transactional: Path
     environment: Path
     ca: Path
 
     @classmethod
     def of(cls, directory: Path, user: str) -> ClientPaths:
         """Return the paths for a user whose name contains no slash."""
-        suffixes = ("properties", "librdkafka.conf", "producer.conf", "env", "ca.pem")
+        suffixes = ("properties", "librdkafka.conf", "producer.conf", "transactional.conf", "env", "ca.pem")
         return cls(*(directory / f"{user}.{suffix}" for suffix in suffixes))
 
 
@@ -97,7 +98,7 @@ class ClientFiles:
         if self.ca_pem:
             properties["ssl.ca.location"] = paths.ca.name
         common = _HEADER + "".join(f"{name}={value}\n" for name, value in properties.items())  # it has no escapes
-        producer = _PRODUCER_SETTINGS + (_CLUSTER_PRODUCER_SETTINGS if "," in self.bootstrap_servers else "")
+        workarounds = _TRANSACTION_SETTINGS + (_CLUSTER_TRANSACTION_SETTINGS if "," in self.bootstrap_servers else "")
         variables = {f"KAFKA_{name.upper().replace('.', '_')}": value for name, value in properties.items()}
         if self.registry_url:  # librdkafka rejects unknown properties, so its files cannot have these
             variables["SCHEMA_REGISTRY_URL"] = self.registry_url
@@ -105,7 +106,8 @@ class ClientFiles:
         written = [
             _write(paths.java, self.format_java()),
             _write(paths.librdkafka, common),
-            _write(paths.producer, common + producer),
+            _write(paths.producer, common + _PRODUCER_SETTINGS),
+            _write(paths.transactional, common + _PRODUCER_SETTINGS + workarounds),
             _write(paths.environment, _HEADER + "".join(_format_variable(*each) for each in variables.items())),
         ]
         return [*written, _write(paths.ca, self.ca_pem, 0o644)] if self.ca_pem else written
@@ -119,8 +121,8 @@ class ClientFiles:
         addresses = set(properties.get("bootstrap.servers", "").split(",")) & set(self.bootstrap_servers.split(","))
         if not addresses or f"username={quote_option(self.user)}" not in properties.get("sasl.jaas.config", ""):
             return next(filter(os.path.lexists, paths), None)
-        # Version 0.4.0 did not generate these two, so its users may have written their own.
-        existing = filter(Path.exists, (paths.producer, paths.environment))
+        # Version 0.4.0 did not generate these, so its users may have written their own.
+        existing = filter(Path.exists, (paths.producer, paths.transactional, paths.environment))
         return next((path for path in existing if _HEADER not in path.read_text(errors="replace")), None)
 
     def _get_common_properties(self) -> dict[str, str]:

@@ -104,8 +104,8 @@ def run_applications(administrator: Administrator, directory: Path) -> Iterator[
     files = {
         ("java", "producer"): "app.properties",
         ("java", "consumer"): "app.properties",
-        ("librdkafka", "producer"): "app.producer.conf"
-        if Path("app.producer.conf").exists()
+        ("librdkafka", "producer"): "app.transactional.conf"
+        if Path("app.transactional.conf").exists()
         else "app.librdkafka.conf",  # 0.4.0
         ("librdkafka", "consumer"): "app.librdkafka.conf",
     }

@@ -70,7 +70,8 @@ def start_polling(poll: Callable[[], object], *close: Callable[[], object]) -> C
 
 def start_librdkafka(topic: str, receive: Callable[[str], None]) -> Client:
     is_transactional = topic == "transactions"
-    producer = Producer(read_settings("app.producer.conf") | ({"transactional.id": topic} if is_transactional else {}))
+    settings = read_settings("app.transactional.conf" if is_transactional else "app.producer.conf")
+    producer = Producer(settings | ({"transactional.id": topic} if is_transactional else {}))
     consumer = Consumer(read_settings("app.librdkafka.conf") | GROUP | {"group.id": topic})
     consumer.subscribe([topic])
     with closing(Consumer({"group.id": "offsets"})) as unused:
@@ -134,14 +135,15 @@ def start_java(topic: str, receive: Callable[[str], None]) -> Client:
 
 def start_kcat(topic: str, receive: Callable[[str], None]) -> Client:
     """kcat buffers its input, so each record has its own producer. Without -E, it exits when the broker stops."""
-    kcat = [require_program("kcat", package="kcat"), "-F", "app.librdkafka.conf", "-E"]
-    options = ["-u", "-X", "auto.offset.reset=earliest", "-G", topic, topic]
+    kcat = [require_program("kcat", package="kcat"), "-E"]
+    options = ["-F", "app.librdkafka.conf", "-u", "-X", "auto.offset.reset=earliest", "-G", topic, topic]
     consumer = subprocess.Popen([*kcat, *options], stdout=subprocess.PIPE, text=True)
     reader = Thread(target=lambda: [receive(line.strip()) for line in consumer.stdout], daemon=True)
     reader.start()
 
     def send(value: str) -> None:
-        subprocess.run([*kcat, "-P", "-t", topic], input=value.encode(), check=True, timeout=TIMEOUT_S)
+        command = [*kcat, "-F", "app.producer.conf", "-P", "-t", topic]
+        subprocess.run(command, input=value.encode(), check=True, timeout=TIMEOUT_S)
 
     def close() -> None:
         consumer.terminate()
@@ -257,7 +259,7 @@ def test_clients_survive_pauses_a_restart_and_a_password_change(tmp_path: Path) 
     assert recovery_s < 20  # a transaction that hangs resumes only when another connection closes
 
 
-@pytest.mark.parametrize("suffix", ["env", "producer.conf"])
+@pytest.mark.parametrize("suffix", ["env", "producer.conf", "transactional.conf"])
 def test_a_file_that_the_user_wrote_is_kept(server: Server, suffix: str) -> None:
     server.run("users", "create", user := f"own-{suffix}")
     (path := Path(f"{user}.{suffix}")).write_text("SECRET=1\n")
@@ -275,13 +277,15 @@ def test_a_shell_reads_the_environment_file(password: str) -> None:
 
 
 @pytest.mark.parametrize("servers", ["a:9092", "a:9092,b:9092"])
-def test_only_the_producer_file_has_more_than_the_connection_settings(servers: str) -> None:
+def test_only_the_producer_files_have_more_than_the_connection_settings(servers: str) -> None:
     """DAY-06"""
     ClientFiles(user="a", password="b", bootstrap_servers=servers).write(ClientPaths.of(Path(), "a"))
     common, producer = read_settings("a.librdkafka.conf"), read_settings("a.producer.conf")
     assert {key.split(".")[0] for key in common} == {"bootstrap", "security", "sasl"}
-    assert common.items() < producer.items() and producer["enable.idempotence"] == "true"
-    assert ("connections.max.idle.ms" in producer) == ("," in servers)
+    assert producer == common | {"enable.idempotence": "true"}, "old versions of librdkafka reject newer settings"
+    transactional = read_settings("a.transactional.conf")
+    assert producer.items() < transactional.items() and transactional["reconnect.backoff.max.ms"] == "200"
+    assert ("connections.max.idle.ms" in transactional) == ("," in servers)
 
 
 @pytest.mark.jvm
