@@ -227,9 +227,11 @@ def check_rebalances(group_id: str, events: Sequence[GroupEvent], now_ms: int) -
     recent = [each for each in rebalances if now_ms - each.time_ms < REBALANCE_WINDOW_MS]
     if len(recent) < LOOP_REBALANCE_COUNT:
         return
-    # A loop can come in bursts, with pauses that recur. A single long pause is only the time before a rolling restart.
+    # A loop can come in bursts, with pauses that recur, also after it has reached the count. Other long pauses are
+    # only the time before a rolling restart.
     times_ms = [each.time_ms for each in rebalances if now_ms - each.time_ms < 2 * REBALANCE_WINDOW_MS]
-    recurring_pause_ms = sorted(later - earlier for earlier, later in pairwise(times_ms))[-2]
+    pauses_ms = [later - earlier for earlier, later in pairwise(times_ms)]
+    recurring_pause_ms = min(sorted(pauses_ms)[-2], max(pauses_ms[LOOP_REBALANCE_COUNT - 1 :], default=0))
     if now_ms - times_ms[-1] > max(QUIET_MS, 1.5 * recurring_pause_ms):
         return
     departures = [each for each in events if each.is_departure and each.time_ms >= recent[0].time_ms]

@@ -284,16 +284,16 @@ def test_frequent_rebalances_are_reported_with_the_last_departure(count: int, mi
     assert ["flaky on 10.0.0.2" in each.explanation.evidence for each in findings] == [True] * is_reported
 
 
-@pytest.mark.parametrize("formed_s", [-86_400, -300])
+@pytest.mark.parametrize("earlier_s", [[-86_400], [-300], [-600, -300]])
 @pytest.mark.parametrize("member_count", [5, 12, 40])
-def test_rolling_restart_is_not_reported_once_it_has_ended(formed_s: int, member_count: int) -> None:
+def test_rolling_restart_is_not_reported_once_it_has_ended(earlier_s: list[int], member_count: int) -> None:
     """DAY-11: each member leaves and joins, after the group has formed."""
-    times_s = [formed_s, *range(0, 20 * member_count, 10)][-24:]
+    times_s = [*earlier_s, *range(0, 20 * member_count, 10)][-24:]
     events = [GroupEvent(1_000 * each, "joined the group") for each in times_s]
     assert not any(list(check_rebalances("g", events, 1_000 * (times_s[-1] + s))) for s in range(61, 700))
 
 
-@pytest.mark.parametrize(("period_s", "burst"), [(10, 1), (55, 1), (150, 3), (300, 6)])
+@pytest.mark.parametrize(("period_s", "burst"), [(10, 1), (55, 1), (150, 3), (300, 6), (300, 10)])
 def test_rebalance_loop_is_reported_without_interruption(period_s: int, burst: int) -> None:
     times_s = [start + 5 * index for start in range(0, 3_600, period_s) for index in range(burst)]
     for now_s in range(900, 3_600, 7):
