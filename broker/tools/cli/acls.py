@@ -335,17 +335,23 @@ def create_acls(client: ClusterClient, acls: AclsByResource) -> None:
 def _remove(client: ClusterClient, requested: AclsByResource, options: Namespace) -> AclsByResource:
     """Delete the matching ACLs of each resource that the user confirms, and return them."""
     removed: AclsByResource = {}
-    unused = [each for each in requested if each.mistake and not describe_acls(client, [each])]
-    if unused and not options.resource_pattern_type:
-        raise CommandError(f"{unused[0]} has no ACLs. For a prefix, add --resource-pattern-type prefixed")
-    # If a mistaken ACL has exactly the given name, keep the corrected one, for which the same options would be used.
-    corrected = [
-        ResourcePattern(each.resource_type, *parse_pattern(each.name or ""))
-        for each in requested
-        if each.mistake and each not in unused and (each.name or "").endswith(WILDCARD)
-    ]
+    mistaken: AclsByResource = {}
     for resource, entries in requested.items():
-        if resource in unused or resource in corrected:
+        if resource.mistake:
+            existing = {entry for found in describe_acls(client, [resource]).values() for entry in found}
+            mistaken[resource] = existing & entries if entries else existing
+    unused = [each for each in mistaken if not mistaken[each]]
+    if unused and not options.resource_pattern_type:
+        raise CommandError(f"{unused[0]} has no such ACLs. For a prefix, add --resource-pattern-type prefixed")
+    # If a principal's mistaken ACL has exactly the given name, keep its corrected one, which the same options select.
+    corrected = {
+        ResourcePattern(each.resource_type, *parse_pattern(each.name or "")): {entry.principal for entry in found}
+        for each, found in mistaken.items()
+        if found and (each.name or "").endswith(WILDCARD)
+    }
+    for resource, given in requested.items():
+        entries = {entry for entry in given if entry.principal not in corrected.get(resource, ())}
+        if resource in unused or (resource in corrected and not entries):
             continue
         if options.force or _confirm_removal(resource, entries, as_json=options.json):
             for acl in delete_acls(client, resource, entries):

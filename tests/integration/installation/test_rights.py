@@ -148,7 +148,9 @@ def test_an_existing_mistake_is_flagged_and_can_be_removed(server: Server, kind:
         Request(f"{get_url(server)}/acls?q=User:old", headers={"Authorization": f"Basic {login}"})
     ) as page:
         assert b"badge warning" in page.read().partition(b"hr.*")[2]
-    run(server, f"acls add --deny-principal User:old --{kind} hr.* {PREFIXED}")
+    run(server, f"acls add --deny-principal User:old --deny-principal User:other --{kind} hr.* {PREFIXED}")
+    run(server, f"acls remove --force --deny-principal User:other --{kind} hr.* {PREFIXED}")
+    assert "User:other" not in run(server, "acls list"), "the mistake of another principal has no effect on a removal"
     run(server, f"acls remove --force --{kind} hr.* {PREFIXED * (pattern_type == 'prefixed')}")
     listing = run(server, "acls list")
     assert "hr.*" not in listing and "name=hr.," in listing, "the corrected denial remains"
