@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from enum import IntEnum
+from functools import lru_cache
+from ipaddress import IPv6Address, ip_address
 from typing import Final, NamedTuple
 
 from odradek.storage.segment.names import is_valid_topic_name
@@ -172,15 +174,37 @@ def find_pattern_mistake(resource_type: int, name: str, pattern_type: int) -> st
     return "matches only names that contain a * character" if WILDCARD in name else ""
 
 
+def is_user_principal(principal: str) -> bool:
+    """Return whether a principal names one user or everyone, unlike `user:bob`, `User: bob`, `User:b*` or a list."""
+    return bool(re.fullmatch(r"User:(\*|(?!.*,\s*User:)\S.*(?<!\*))", principal))
+
+
+@lru_cache(maxsize=1024)
+def to_java_address(host: str) -> str:
+    """Format an address as Java does, because Kafka compares hosts as strings: "::1" is "0:0:0:0:0:0:0:1"."""
+    if ":" not in host:
+        return host
+    return ":".join(f"{int(group, 16):x}" for group in IPv6Address(host.partition("%")[0]).exploded.split(":"))
+
+
+def normalize_host(host: str) -> str | None:
+    """Return the spelling with which an ACL's host matches clients, or None unless it is *, an address or a block."""
+    if host == WILDCARD or "/" in host:
+        return host
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return None
+    return to_java_address(str(getattr(address, "ipv4_mapped", None) or address))
+
+
 def find_denial_mistake(principal: str, host: str, permission_type: int) -> str:
     """Return why a denial does not apply to the clients that it appears to, or ""."""
     if permission_type != AclPermissionType.DENY:
         return ""
-    if principal != WILDCARD_PRINCIPAL and not re.fullmatch(r"(?s)User:(?!.*,\s*User:).*[^*]", principal):
+    if not is_user_principal(principal):
         return "matches no user"
-    # Kafka compares an address with the string that Java formats for the client.
-    is_address = re.fullmatch(r"\d+(\.\d+){3}|(?:(?:0|[1-9a-f][0-9a-f]{0,3})(?::|$)){8}", host)
-    return "" if is_address or host == WILDCARD or "/" in host else "matches no client address"
+    return "" if normalize_host(host) == host else "matches no client address"
 
 
 def find_acl_mistake(acl: Acl) -> str:

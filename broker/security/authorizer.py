@@ -13,8 +13,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import lru_cache
-from ipaddress import IPv6Address
 from logging import DEBUG
 from typing import Final
 
@@ -28,6 +26,7 @@ from odradek.broker.security.acl import (
     PatternType,
     Permission,
     ResourceType,
+    to_java_address,
 )
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.audit import logger as audit_logger
@@ -299,11 +298,3 @@ class StandardAuthorizer:
             return True
         block = self._cidr_blocks.get(acl_id)
         return block is not None and to_address_number(host) in block
-
-
-@lru_cache(maxsize=1024)
-def to_java_address(host: str) -> str:
-    """Format an address as Java does, because Kafka compares hosts as strings: "::1" is "0:0:0:0:0:0:0:1"."""
-    if ":" not in host:
-        return host
-    return ":".join(f"{int(group, 16):x}" for group in IPv6Address(host.partition("%")[0]).exploded.split(":"))

@@ -158,7 +158,8 @@ def test_an_existing_mistake_is_flagged_and_can_be_removed(server: Server, kind:
 
 
 def test_a_denial_that_matches_no_client_is_refused_and_flagged(server: Server) -> None:
-    for client in ("User:u*", "User:a,User:b", "user:a", *(f"User:a --deny-host {h}" for h in ("10.0.*", "db", "::1"))):
+    hosts = ("10.0.*", "10.0.0.999", "db", "::1")
+    for client in ("User:u*", "User:a,User:b", "user:a", "'User: a'", *(f"User:a --deny-host {h}" for h in hosts)):
         expect_refusal(server, f"acls add --topic t --deny-principal {client}")
     for client in ("User:CN=*.example.org,O=a", "User:a --deny-host ::1/128 --deny-host 0:0:0:0:0:0:0:1"):
         run(server, f"acls add --topic t --deny-principal {client}")

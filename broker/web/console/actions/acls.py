@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
 from functools import partial
 from hashlib import sha256
-from ipaddress import ip_address
 from typing import Any, NamedTuple, TypeVar
 
 from odradek.broker.client.requests import build_describe_acls
@@ -30,9 +28,10 @@ from odradek.broker.security.acl import (
     ResourceType,
     find_acl_mistake,
     find_pattern_mistake,
+    is_user_principal,
+    normalize_host,
     parse_pattern,
 )
-from odradek.broker.security.authorizer import to_java_address
 from odradek.broker.web.console.actions.forms import (
     Form,
     FormError,
@@ -59,8 +58,6 @@ RESOURCE_TYPES = {each.name: each.name.capitalize().replace("_", " ") for each i
 ACL_SORT_KEYS = {"": lambda acl: (acl.principal, acl)}
 _FILTER_FIELDS = ("q", "resource_type", "resource_name")
 _MAX_REDIRECT_SEARCH_LENGTH = 128
-_PRINCIPAL = re.compile(r"User:(\*|\S.*(?<!\*))")
-"""The broker would accept `user:bob`, `User: bob` or `User:b*`, but such an ACL does not match the user bob."""
 
 
 class AclRow(NamedTuple):
@@ -206,7 +203,7 @@ def _is_valid(operation: AclOperation, resource_type: ResourceType) -> bool:
 
 def _parse_acls(form: Form) -> list[Acl]:
     principal = form.get_text("principal")
-    if not _PRINCIPAL.fullmatch(principal):
+    if not is_user_principal(principal):
         raise FormError("Enter User: and an exact name, such as User:alice, or User:* for everyone.", "principal")
     permission_type = _parse_choice(form, "permission_type", (AclPermissionType.ALLOW, AclPermissionType.DENY))
     resource_type = _parse_choice(form, "resource_type", tuple(VALID_OPERATIONS))
@@ -219,7 +216,8 @@ def _parse_acls(form: Form) -> list[Acl]:
     if not operations or not all(_is_valid(operation, resource_type) for operation in operations):
         names = ", ".join(operation.name for operation in VALID_OPERATIONS[resource_type])
         raise FormError(f"Select operations of this resource type: {names} or ALL.", "operations")
-    host = _parse_host(form.get_text("host") or WILDCARD)
+    if (host := normalize_host(form.get_text("host") or WILDCARD)) is None:
+        raise FormError("Enter an IP address or a CIDR block. ACLs do not match host names.", "host")
     return [Acl(resource_type, name, pattern_type, principal, host, each, permission_type) for each in operations]
 
 
@@ -228,17 +226,6 @@ def _parse_choice(form: Form, field: str, choices: Sequence[Choice]) -> Choice:
         if choice.name == form[field]:
             return choice
     raise FormError("Choose one of the options.", field)
-
-
-def _parse_host(host: str) -> str:
-    """The broker would accept a host name, or a short or IPv4-mapped IPv6 address, but they match no client."""
-    if host == WILDCARD or "/" in host:
-        return host
-    try:
-        address = ip_address(host)
-        return to_java_address(str(getattr(address, "ipv4_mapped", None) or address))
-    except ValueError:
-        raise FormError("Enter an IP address or a CIDR block. ACLs do not match host names.", "host") from None
 
 
 async def delete_acl(page: PageContext) -> PageRenderers | HttpResponse:
