@@ -6,6 +6,7 @@ import shlex
 import sys
 from argparse import Namespace
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from itertools import product
 from typing import Any, NamedTuple
 
@@ -17,6 +18,7 @@ from odradek.broker.security.acl import (
     PATTERN_HINT,
     VALID_OPERATIONS,
     WILDCARD,
+    WILDCARD_PRINCIPAL,
     AclOperation,
     AclPermissionType,
     PatternType,
@@ -26,6 +28,7 @@ from odradek.broker.security.acl import (
     parse_pattern,
 )
 from odradek.broker.tools.cli.client_options import add_connection_options, add_controller_option, open_client
+from odradek.broker.tools.cli.config_quotas import describe_credentials
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import (
     CommandParser,
@@ -35,6 +38,7 @@ from odradek.broker.tools.cli.options import (
     require_one_action,
 )
 from odradek.broker.tools.cli.output import print_json, print_warning, to_printable
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.create_acls import AclCreation, CreateAclsRequest
 from odradek.protocol.messages.delete_acls import DeleteAclsFilter, DeleteAclsRequest
@@ -313,6 +317,13 @@ def _add(client: ClusterClient, requested: AclsByResource, options: Namespace) -
         if not options.json:
             print(f"Adding ACLs for resource `{resource}`: \n {_format_entries(added[resource])}\n")
         create_acls(client, {resource: added[resource]})
+    if denied := {*_parse_principals(options.deny_principal)} - {WILDCARD_PRINCIPAL, ANONYMOUS_PRINCIPAL}:
+        with suppress(ClientError):  # the ACLs exist, even if the users cannot be listed
+            users = {f"User:{user}" for user, _ in describe_credentials(client, None)}
+            for principal in sorted(denied - users) if users else ():
+                print_warning(
+                    f"{to_printable(principal)} is not a SCRAM user; check the name with `odradek users list`"
+                )
     return added
 
 

@@ -173,6 +173,13 @@ def test_a_denial_that_matches_no_client_is_refused_and_flagged(server: Server) 
     run(server, "acls remove --force --topic t")
 
 
+def test_a_denial_for_an_unknown_user_causes_a_warning(server: Server) -> None:
+    for user in ("amdin", "admin", "*", "ANONYMOUS"):
+        output = run(server, f"acls add --topic typo --deny-principal User:{user}")
+        assert ("warning" in output) == (user == "amdin")
+    run(server, "acls remove --force --topic typo")
+
+
 def test_a_monitor_reads_lag_and_cannot_disturb_a_group(server: Server) -> None:
     """DAY-08. These are the calls of UIs and lag exporters."""
     run(server, "topics create watched --partitions 1", "users create ui --monitor --consume *")
