@@ -151,6 +151,16 @@ def test_denials_and_failed_logins_are_listed_immediately(server: Server) -> Non
     assert "127.0.0.1" in login and "outdated-secret" not in server.run("status", "--json").out
 
 
+def test_a_denied_backup_needs_a_super_user(server: Server) -> None:
+    server.run("users", "create", "archivist")
+    url = (server.directory / "admin.properties").read_text().rpartition("odradek.url=")[2].strip()
+    assert cli.run_unchecked("backup", "create", "b.tar", "--command-config", "archivist.properties", "--url", url).code
+    checks = json.loads(server.run("status", "--json").out)["checks"]
+    assert ["super user" in each["nextStep"] for each in checks if "archivist was denied ALL" in each["detail"]] == [
+        True
+    ]
+
+
 def test_advice_and_disk_line_fit_the_broker(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """DAY-11: a broker that was started with PURE=1, and has an offline log directory."""
     broker = BrokerProcess(tmp_path, {"log.dirs": f"{tmp_path / 'a'},{tmp_path / 'b'}"})

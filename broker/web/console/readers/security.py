@@ -7,10 +7,11 @@ from collections.abc import Iterator, Sequence
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, AclOperation
 from odradek.broker.security.audit import CURRENT_EVENT_NS, MAX_OCCURRENCES
-from odradek.broker.web.console.diagnosis.problems import Finding, Problem
+from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem
 from odradek.broker.web.console.model import DenialRow, FailedLoginRow, ListenerRow, SecuritySummary, Visibility
 
 MAX_LISTED_LOGINS, MAX_NAME_LENGTH, MAX_REASON_LENGTH = 4, 40, 120
+SUPER_USER_ADVICE = "This request needs a super user, such as admin. No ACL can allow it."
 
 
 def read_security(components: MonitoredComponents, *, includes_events: bool) -> SecuritySummary | None:
@@ -90,4 +91,5 @@ def check_access(components: MonitoredComponents) -> Iterator[Finding]:
         if is_current(times_ns, is_routine=is_routine) and not is_allowed:
             resource = f"{permission.resource_type.name.lower().replace('_', ' ')} “{name}”"
             message = f"{principal} was denied {permission.operation.name} on the {resource}"
-            yield Finding(Problem.OPERATIONS_DENIED, message, Visibility.EVERYTHING)
+            explanation = Explanation(next_step=SUPER_USER_ADVICE if permission.operation == AclOperation.ALL else "")
+            yield Finding(Problem.OPERATIONS_DENIED, message, Visibility.EVERYTHING, explanation=explanation)
