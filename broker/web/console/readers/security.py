@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from odradek.broker.monitoring.components import MonitoredComponents
@@ -77,14 +78,19 @@ def check_access(components: MonitoredComponents) -> Iterator[Finding]:
         return count >= (MAX_OCCURRENCES if is_routine else 1)
 
     # Anyone can fail to log in with any name, so these failures share one finding, whose input is short and quoted.
-    recent = security.audit.recent_failed_logins
-    if logins := [login for login, times_ns in recent if is_current(times_ns, is_routine=not login.user)]:
-        clients = dict.fromkeys(
-            f"{repr(each.user[:MAX_NAME_LENGTH]) if each.user else 'a client'} from {each.host}" for each in logins
-        )
+    recent = list(security.audit.recent_failed_logins)
+    unnamed_ns = defaultdict[str, list[int]](list)  # by host, because a client can fail for several reasons
+    for login, times_ns in recent:
+        unnamed_ns[login.host] += () if login.user else times_ns
+    if clients := dict.fromkeys(
+        f"{repr(login.user[:MAX_NAME_LENGTH]) if login.user else 'a client'} from {login.host} "
+        f"({login.reason[:MAX_REASON_LENGTH]!r})"
+        for login, times_ns in recent
+        if is_current(times_ns, is_routine=False)
+        and (login.user or is_current(unnamed_ns[login.host], is_routine=True))
+    ):
         listed = ", ".join([*clients][:MAX_LISTED_LOGINS]) + " and others" * (len(clients) > MAX_LISTED_LOGINS)
-        message = f"Logins have failed for {listed}. The latest reason is {logins[0].reason[:MAX_REASON_LENGTH]!r}"
-        yield Finding(Problem.LOGINS_FAILING, message, Visibility.EVERYTHING)
+        yield Finding(Problem.LOGINS_FAILING, f"Logins have failed for {listed}", Visibility.EVERYTHING)
     for (principal, host, permission, name), times_ns in security.audit.recent_denials:
         is_routine = permission == CLUSTER_DESCRIBE or permission.operation == AclOperation.DESCRIBE_CONFIGS
         is_allowed = authorizer is None or authorizer.authorize(principal, host, permission, name, None)

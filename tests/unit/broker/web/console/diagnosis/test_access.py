@@ -30,8 +30,10 @@ class SecuredBroker:
     def deny(self, permission: Permission, name: str, principal: str = "User:ann", host: str = "10.0.0.1") -> None:
         assert not self.security.authorizer.authorize(principal, host, permission, name, 0)
 
-    def reject(self, user: str) -> None:
-        self.security.audit.record_failed_login(listener="L", mechanism="PLAIN", host="10.0.0.7", reason="", user=user)
+    def reject(self, user: str, reason: str = "") -> None:
+        self.security.audit.record_failed_login(
+            listener="L", mechanism="PLAIN", host="10.0.0.7", reason=reason, user=user
+        )
 
     async def list_problems(self, after_s: int = 0, user: HttpUser | None = None) -> list[str]:
         self.harness.host.timers.advance_ms(1_000 * after_s)
@@ -65,6 +67,15 @@ async def test_routine_events_count_only_if_frequent(
         broker.harness.host.timers.advance_ms(1_000 * interval_s)
         broker.reject("") if permission is None else broker.deny(permission, CLUSTER_RESOURCE_NAME)
     assert len(await broker.list_problems()) == count
+
+
+async def test_failures_without_a_user_count_by_host_and_each_has_its_reason(broker: SecuredBroker) -> None:
+    reasons = ("alert unknown ca", "the client does not use TLS", "the mechanism is not enabled")
+    for reason in reasons * 2:
+        broker.reject("", reason)
+    broker.reject("bob", "wrong password")
+    [problem] = await broker.list_problems()
+    assert all(reason in problem for reason in (*reasons, "wrong password"))
 
 
 async def test_hostile_client_is_bounded_and_hides_no_other(broker: SecuredBroker) -> None:
