@@ -318,6 +318,10 @@ class _Users:
         pending.unlink()
         advice = "Open connections continue, but new ones fail until you restart each client with these files."
         self._report(f"Changed the password of {name}. {advice}", paths=written)
+        if self._is_own(name):
+            print_warning(
+                f"replace other copies of {paths.java}; an installation's backup uses the one in its directory"
+            )
         if "," in files.bootstrap_servers:
             print_warning(f"in a cluster, clients of {paths.transactional.name} reconnect after two idle seconds")
         if was_idempotent:

@@ -143,7 +143,8 @@ def test_sudo_gives_the_files_only_to_its_caller(
 
 def test_the_administrator_keeps_access_when_changing_its_password(server: Server) -> None:
     before = read_property_file(str(server.directory / "admin.properties"))
-    assert not server.run("users", "set-password", "admin").code
+    result = server.run("users", "set-password", "admin")
+    assert not result.code and "backup" in result.err
     after = read_property_file(str(server.directory / "admin.properties"))
     assert {key for key in before if before[key] != after[key]} == {"sasl.jaas.config"}
     assert not server.run("backup", "create", "backup.tar").code
