@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.errors import ClientError, raise_for_error
+from odradek.broker.client.errors import AuthenticationError, BrokerConnectionError, ClientError, raise_for_error
 from odradek.broker.client.requests import BROKER_RESOURCE, TOPIC_RESOURCE, build_describe_configs
 from odradek.broker.security.http_client import ClientResponse, HttpClient, HttpClientError
 from odradek.broker.tools.cli.client_options import (
@@ -45,6 +45,11 @@ NEXT_STEPS = {
     "backed up": "See the guide “Back up and restore”. If you use the timer, read `sudo journalctl -u odradek-backup`.",
     "certificate": "Renew it with `odradek init DIR --renew`, or replace the keystore. No restart is needed.",
     "secured": "See the guide “Run in production”.",
+}
+CONNECTION_STEPS = {
+    BrokerConnectionError: "For an installation, run `systemctl status odradek` and `sudo journalctl -u odradek`.",
+    AuthenticationError: "Use the current admin.properties, or see “Regain access as the administrator” in the guide "
+    "“Secure an existing broker”.",
 }
 DISK_PROBLEMS = ("log_dir_offline", "disk_stalled", "slow_disk", "disk_full", "low_disk")
 
@@ -87,7 +92,8 @@ def run(arguments: Sequence[str]) -> int:
         with open_client(options, properties=properties, check_address=False) as client:
             checks = _Report(client).run_checks(options, properties)
     except CommandError as error:
-        checks = [Check("connection", Level.ERROR, error.message)]
+        steps = (step for kind, step in CONNECTION_STEPS.items() if isinstance(error.__cause__, kind))
+        checks = [Check("connection", Level.ERROR, error.message, next(steps, ""))]
     verdict = max(check.level for check in checks)
     if options.json:
         rows = [

@@ -81,6 +81,12 @@ def test_a_user_with_a_partial_view_gets_no_healthy_verdict(server: Server) -> N
 def test_a_stopped_broker_is_an_error() -> None:
     result = cli.run_unchecked("status", "--json", bootstrap=f"127.0.0.1:{free_port()}")
     assert result.code == 2 and find_faults(result).keys() == {"connection"}
+    assert "systemctl status" in result.out
+
+
+def test_a_wrong_password_has_a_next_step(server: Server) -> None:
+    Path("old").write_text((server.directory / "admin.properties").read_text().replace('password="', 'password="x'))
+    assert "Regain access" in cli.run_unchecked("status", "--command-config", "old").out
 
 
 def test_every_missing_safeguard_is_reported(tmp_path: Path) -> None:
