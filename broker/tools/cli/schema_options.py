@@ -54,7 +54,9 @@ def open_codec(url: str | None, properties: Mapping[str, str]) -> Iterator[Schem
         with closing(SchemaCodec(transport)) as codec:
             yield codec
     except SchemaError as error:
-        raise CommandError(format_reason(error)) from None
+        hint = "; the setting odradek.schema.registry.listener enables the built-in one"
+        is_disabled = not url and "Connection refused" in str(error)
+        raise CommandError(format_reason(error) + (hint if is_disabled else "")) from None
 
 
 def _create_transport(urls: str, properties: Mapping[str, str]) -> HttpTransport:

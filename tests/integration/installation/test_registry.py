@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -50,6 +51,12 @@ def test_confluents_java_client_logs_in(server: Server, user: str, subjects: set
     source, path = ROOT / "tests/support/jvm/registry/RegistryLogin.java", server.directory / f"{user}.properties"
     command = java.program_command(source, str(path), classpath_file=java.REGISTRY_CLASSPATH_FILE)
     assert set(subprocess.check_output(command, text=True, timeout=java.TIMEOUT_S).split()) == subjects
+
+
+def test_a_disabled_registry_names_its_setting() -> None:
+    Path("client.properties").write_text(f"schema.registry.url=http://127.0.0.1:{free_port()}\n")
+    result = cli.run_unchecked("schemas", "list", "--command-config", "client.properties")
+    assert result.code and "odradek.schema.registry.listener" in result.err
 
 
 def test_the_ports_must_differ() -> None:
