@@ -321,9 +321,7 @@ def _add(client: ClusterClient, requested: AclsByResource, options: Namespace) -
         with suppress(ClientError):  # the ACLs exist, even if the users cannot be listed
             users = {f"User:{user}" for user, _ in describe_credentials(client, None)}
             for principal in sorted(denied - users) if users else ():
-                print_warning(
-                    f"{to_printable(principal)} is not a SCRAM user; check the name with `odradek users list`"
-                )
+                print_warning(f"{to_printable(principal)} is not a SCRAM user; see `odradek users list`")
     return added
 
 

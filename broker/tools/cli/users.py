@@ -319,9 +319,7 @@ class _Users:
         advice = "Open connections continue, but new ones fail until you restart each client with these files."
         self._report(f"Changed the password of {name}. {advice}", paths=written)
         if self._is_own(name):
-            print_warning(
-                f"replace other copies of {paths.java}; an installation's backup uses the one in its directory"
-            )
+            print_warning(f"other copies of {paths.java} are outdated; update the one that your backup uses")
         if "," in files.bootstrap_servers:
             print_warning(f"in a cluster, clients of {paths.transactional.name} reconnect after two idle seconds")
         if was_idempotent:
