@@ -55,7 +55,7 @@ def open_codec(url: str | None, properties: Mapping[str, str]) -> Iterator[Schem
             yield codec
     except SchemaError as error:
         hint = "; the setting odradek.schema.registry.listener enables the built-in one"
-        is_disabled = not url and "Connection refused" in str(error)
+        is_disabled = not url and "connection refused" in str(error)
         raise CommandError(format_reason(error) + (hint if is_disabled else "")) from None
 
 
