@@ -90,7 +90,8 @@ class StderrStartupListener:
             with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:  # noqa: TID251 - process set-up
                 sock.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
         if os.isatty(2):
-            print(format_banner(broker.listeners[0], broker.console_url), file=sys.stderr)
+            with suppress(OSError):  # the terminal has just been closed
+                os.write(2, os.fsencode(format_banner(broker.listeners[0], broker.console_url) + "\n"))
 
     def on_failure(self, reason: str) -> None:
         """Print the reason to standard error."""

@@ -21,7 +21,12 @@ from tests.support.runner.ports import free_port
 pytestmark = pytest.mark.single_node("signals one process")
 
 SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-LOG_IN = "import os, sys; os.login_tty(0); os.execvp(sys.argv[1], sys.argv[1:])"
+LOG_IN = """
+import os, signal, sys
+signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests themselves may run under nohup
+os.login_tty(0)
+os.execvp(sys.argv[1], sys.argv[1:])
+"""
 SIGNAL_DURING_IMPORTS = """
 import os, signal, sys
 def on_event(event, arguments):
