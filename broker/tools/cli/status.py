@@ -150,7 +150,11 @@ class _Report:
                 checks.append(row._replace(next_step=row.next_step or NEXT_STEPS.get(name, "")) if row.level else row)
             except ClientError as error:
                 checks.append(Check(name, Level.WARNING, f"Unknown: {error.message}"))
-        for issue in self._overview["broker"]["health"]["issues"]:
+        health = self._overview["broker"]["health"]
+        if (count := health.get("issue_count", 0)) > len(health["issues"]):
+            detail = f"The broker has {count:,} problems. This report covers only {len(health['issues'])} of them."
+            checks.append(Check("incomplete", Level.WARNING, detail))
+        for issue in health["issues"]:
             next_step = f"{issue['next_step']} {issue['command']}".strip()
             if issue["kind"] not in CHECKED_PROBLEMS or issue["node_id"] is not None:
                 checks.append(Check("problem", Level[issue["level"].upper()], issue["message"], next_step))

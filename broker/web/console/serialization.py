@@ -41,7 +41,8 @@ def _to_json_value(value: Any) -> Any:
         first = {issue.kind: issue for issue in reversed(value.issues)}
         issues = sorted(value.issues, key=lambda issue: issue is not first[issue.kind])
         listed = value._replace(issues=tuple(issues[:ROWS_PER_PAGE]))
-        return {"is_ready": value.is_ready, "level": value.level.value, **_to_json_object(listed)}
+        summary = {"is_ready": value.is_ready, "level": value.level.value, "issue_count": len(issues)}
+        return summary | _to_json_object(listed)
     if isinstance(value, dict):
         return {name: _to_json_value(field) for name, field in value.items()}
     if isinstance(value, tuple):

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import time
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from odradek._properties import parse_properties
@@ -155,6 +157,18 @@ def test_denials_and_failed_logins_are_listed_immediately(server: Server) -> Non
     outdated.produce("receipts", b"1")
     [login] = eventually(list_problems)
     assert "127.0.0.1" in login and "outdated-secret" not in server.run("status", "--json").out
+
+
+def test_a_report_states_that_it_omits_problems(broker_factory: BrokerFactory) -> None:
+    broker = broker_factory()
+    with broker.connect() as client:
+        client.create_topic("t")
+    for number in range(60):
+        with closing(Consumer({"bootstrap.servers": broker.bootstrap, "group.id": f"g{number}"})) as consumer:
+            consumer.commit(offsets=[TopicPartition("t", 0, 5)], asynchronous=False)
+    url = f"http://127.0.0.1:{broker.http_port}"
+    faults = find_faults(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap))
+    assert int(re.findall(r"\d+", faults["incomplete"])[0]) >= 60
 
 
 def test_a_denied_backup_needs_a_super_user(server: Server) -> None:

@@ -134,6 +134,8 @@ def _report_loss(consumption: Consumption, lost: Sequence[PartitionLag]) -> Find
         f"In partition {first.partition}, its committed offset is {first.offset:,}, and everything before offset "
         f"{first.offset + first.deleted_count:,} has been deleted."
     )
+    if not consumption.member_count:
+        evidence += " It has no members."
     predicate = f"is {sum(each.deleted_count for each in lost):,} offsets behind the start of {names}"
     return consumption.report(Problem.GROUP_LOSES_RECORDS, predicate, Explanation(evidence=evidence))
 

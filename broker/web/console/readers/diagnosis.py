@@ -260,9 +260,13 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
     findings = [each async for each in sliced(check_hanging(open_transactions, max_timeout_ms))]
     findings += [each async for each in sliced(check_long_running(active, now_ms))]
     reader = ConsumptionReader(components, coordinators, open_transactions, _caches[components].next_records)
-    async for consumption in reader.read():
-        if (finding := check_consumption(consumption, reader.now_ms)) is not None:
-            findings.append(finding)
+    lagging = [
+        (consumption.last_commit_ms or now_ms, finding)
+        async for consumption in reader.read()
+        if (finding := check_consumption(consumption, reader.now_ms)) is not None
+    ]
+    # The latest commit is first, so that the groups of retired applications do not hide a current outage.
+    findings += (finding for _, finding in sorted(lagging, key=lambda pair: -pair[0]))
     findings += await _check_offsets_ahead(components, coordinators)
     async for group_id, waiting_ms, status in reader.read_not_ready():
         findings += check_not_ready(group_id, waiting_ms, status)

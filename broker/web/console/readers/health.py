@@ -93,7 +93,7 @@ def check_broker(components: MonitoredComponents) -> Iterator[Finding]:
         yield Finding(Problem.LOOPBACK_ADVERTISED, message, Visibility.EVERYTHING)
     yield from _check_log_dirs(components)
     yield from _check_certificates(components)
-    yield from dict.fromkeys(check_access(components))  # the instances of an application have the same denials
+    yield from check_access(components)
     yield from _check_remote_tier(components)
     yield from _check_partitions(components)
     if (coordinators := components.get_coordinators()) is not None:

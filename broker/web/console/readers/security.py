@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from itertools import chain, zip_longest
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, AclOperation
@@ -91,6 +92,7 @@ def check_access(components: MonitoredComponents) -> Iterator[Finding]:
     ):
         listed = ", ".join([*clients][:MAX_LISTED_LOGINS]) + " and others" * (len(clients) > MAX_LISTED_LOGINS)
         yield Finding(Problem.LOGINS_FAILING, f"Logins have failed for {listed}", Visibility.EVERYTHING)
+    denials = defaultdict[str, dict[Finding, None]](dict)  # by principal, whose instances have the same denials
     for (principal, host, permission, name), times_ns in security.audit.recent_denials:
         is_routine = permission == CLUSTER_DESCRIBE or permission.operation == AclOperation.DESCRIBE_CONFIGS
         is_allowed = authorizer is None or authorizer.authorize(principal, host, permission, name, None)
@@ -98,4 +100,7 @@ def check_access(components: MonitoredComponents) -> Iterator[Finding]:
             resource = f"{permission.resource_type.name.lower().replace('_', ' ')} “{name}”"
             message = f"{principal} was denied {permission.operation.name} on the {resource}"
             explanation = Explanation(next_step=SUPER_USER_ADVICE if permission.operation == AclOperation.ALL else "")
-            yield Finding(Problem.OPERATIONS_DENIED, message, Visibility.EVERYTHING, explanation=explanation)
+            finding = Finding(Problem.OPERATIONS_DENIED, message, Visibility.EVERYTHING, explanation=explanation)
+            denials[principal][finding] = None
+    # Each principal's first denial precedes all others, so that one application hides no other one.
+    yield from filter(None, chain.from_iterable(zip_longest(*denials.values())))

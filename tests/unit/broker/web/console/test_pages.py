@@ -319,7 +319,13 @@ async def test_pages_are_available_as_json(harness: StatusHarness) -> None:
     for response in (await get(harness, "/status.json"), await get(harness, "/", accept="application/json")):
         assert response.content_type == "application/json"
         value = json.loads(response.body)
-        assert value["broker"]["health"] == {"is_ready": True, "level": "ok", "phase": "running", "issues": []}
+        assert value["broker"]["health"] == {
+            "is_ready": True,
+            "level": "ok",
+            "issue_count": 0,
+            "phase": "running",
+            "issues": [],
+        }
         assert value["inventory"]["topics"][0]["record_count"] == 5
         assert value["inventory"]["groups"][0] == {
             "group_id": XSS_PAYLOAD,

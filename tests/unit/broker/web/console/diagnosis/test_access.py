@@ -69,6 +69,13 @@ async def test_routine_events_count_only_if_frequent(
     assert len(await broker.list_problems()) == count
 
 
+async def test_many_denials_of_one_user_do_not_hide_those_of_another(broker: SecuredBroker) -> None:
+    for user in ("ann", "bob"):
+        for topic in "abc":
+            broker.deny(TOPIC_WRITE, topic, principal=f"User:{user}")
+    assert {problem.split()[0] for problem in (await broker.list_problems())[:2]} == {"User:ann", "User:bob"}
+
+
 async def test_failures_without_a_user_count_by_host_and_each_has_its_reason(broker: SecuredBroker) -> None:
     reasons = ("alert unknown ca", "the client does not use TLS", "the mechanism is not enabled")
     for reason in reasons * 2:

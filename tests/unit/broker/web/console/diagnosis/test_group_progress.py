@@ -103,6 +103,17 @@ async def test_partitions_that_a_slow_consumer_has_not_reached_are_listed_with_i
     assert await read_groups(app.harness.context, HttpUser()) == ([detail.group], "")
 
 
+async def test_the_group_with_the_latest_commit_is_listed_first(tmp_path: Path) -> None:
+    app = Application(tmp_path)
+    app.commit(0, 1)
+    for group_id, age_ms in (("retired", 3_600_000), ("current", -1), ("old", 7_200_000)):
+        timer = TimerQueue(SimTime()).create_timer(print)
+        app.harness.groups.add(ClassicGroup(group_id, now_ms=0, join_timer=timer, sync_timer=timer), {})
+        commit = CommittedOffset(1, -1, "", app.harness.host.clock.now_ms() - age_ms)
+        app.harness.groups.committed[group_id]["t"] = {0: commit}
+    assert [issue.group_id for issue in await app.run(400)] == ["current", "g", "retired", "old"]
+
+
 async def test_consumer_that_advances_all_partitions_is_only_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
