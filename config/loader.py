@@ -16,7 +16,7 @@ from odradek.config.builders import build_authorizer_config, build_broker_config
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS, find_broker_key
-from odradek.config.object_store import check_tiered_storage
+from odradek.config.object_store import apply_store_defaults, check_tiered_storage
 from odradek.config.providers import resolve_variables
 from odradek.config.resolver import ConfigResolver
 from odradek.config.security_checks import check_ignored_settings
@@ -150,7 +150,8 @@ def validate_static_config(
     resolver = ConfigResolver(static_values)
     try:
         if resolver.is_clustered:
-            warnings += _check_cluster_mode(resolver)
+            resolver, store_warnings = apply_store_defaults(resolver)
+            warnings += _check_cluster_mode(resolver) + store_warnings
         else:
             _check_roles(resolver)
         check_consistency(resolver)

@@ -357,6 +357,7 @@ class RemoteReaderConfig(NamedTuple):
 class ClusterConfig(NamedTuple):
     """Config for cluster mode, without the database URL, which may contain a password."""
 
+    store_url: str | None = key("odradek.object.store.url")
     session_timeout_ms: int = key("odradek.cluster.session.timeout.ms")
     inline_bytes_per_second: int = key("odradek.cluster.wal.inline.bytes.per.second")
     offload_interval_ms: int = key("odradek.cluster.offload.interval.ms")
@@ -367,6 +368,11 @@ class ClusterConfig(NamedTuple):
     snapshot_interval_ms: int = key("odradek.cluster.snapshot.interval.ms")
     snapshot_retention_ms: int = key("odradek.cluster.snapshot.retention.ms")
     metadata_max_staleness_ms: int = key("odradek.cluster.metadata.max.staleness.ms")
+
+    @property
+    def is_store_in_database(self) -> bool:
+        """Whether the objects are stored in PostgreSQL too."""
+        return not self.store_url
 
 
 class ListenerConfig(NamedTuple):

@@ -44,6 +44,7 @@ MIN_CHECK_INTERVAL_S: Final = 1.0
 WARNING_INTERVAL_S: Final = 60.0
 MIN_SERVER_VERSION: Final = 12
 POOLER_ADVICE: Final = "connect directly or through a pooler in session mode, not in transaction mode"
+CONNECTIONS_ADVICE: Final = "allow sixteen connections per broker, or ten with odradek.object.store.url"
 
 _ADVICE: Final = {
     asyncpg.InsufficientPrivilegeError: "the user needs CONNECT on the database, and should own the schema odradek "
@@ -51,7 +52,7 @@ _ADVICE: Final = {
     "any other user first needs USAGE on the schema and SELECT on its tables",
     asyncpg.DuplicatePreparedStatementError: POOLER_ADVICE,
     asyncpg.InvalidSQLStatementNameError: POOLER_ADVICE,
-    asyncpg.TooManyConnectionsError: "allow ten connections per broker",
+    asyncpg.TooManyConnectionsError: CONNECTIONS_ADVICE,
     asyncpg.ReadOnlySQLTransactionError: "check default_transaction_read_only and the server's free disk space",
     asyncpg.TargetServerAttributeNotMatched: "only a read-only standby responds, so check that the URL has the primary",
 }

@@ -6,16 +6,36 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from odradek.broker.cluster.database import ClusterDatabase
+from odradek.broker.cluster.database_backend import DatabaseBackend
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.partition.partition import Partition
+from odradek.broker.remote.backend import Backend
 from odradek.broker.remote.cache import PackCache
+from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ClusterConfig
 from odradek.storage.log.hydration import may_need_hydration
 from odradek.storage.remote.metadata import RemoteLog, TopicIdPartition
+
+
+def create_store(
+    config: ClusterConfig,
+    database: ClusterDatabase,
+    stats: RemoteStats | None = None,
+    *,
+    has_remote_segments: Callable[[], bool] = lambda: False,
+    create_backend: Callable[[str], Backend] | None = None,
+) -> ObjectStore:
+    """Return the store at the configured URL, or else the one in the database. See `ObjectStore` for the arguments."""
+    return ObjectStore(
+        config.store_url or "the database",
+        stats,
+        has_remote_segments=has_remote_segments,
+        create_backend=create_backend if config.store_url else lambda _: DatabaseBackend(database),
+    )
 
 
 @dataclass(slots=True, eq=False)

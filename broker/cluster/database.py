@@ -1,6 +1,6 @@
 """A writer's access to the stored functions in `migrations/`.
 
-Heartbeats, WAL commits, metadata and the catalog each have their own connection, so that none waits for another.
+Heartbeats, WAL commits, metadata, the catalog and objects have separate connections, so that none waits for another.
 """
 
 from __future__ import annotations
@@ -107,21 +107,25 @@ class ClusterDatabase:
         self.metadata_connection = DatabaseConnection(connector, f"{name} metadata")
         self.catalog_connection = DatabaseConnection(connector, f"{name} catalog")
         self.snapshot_connection = DatabaseConnection(connector, f"{name} snapshot")  # open only during a snapshot
+        # These connect only if the object store is in the database.
+        self.store_read_connections = [DatabaseConnection(connector, f"{name} store read {n}") for n in (1, 2)]
+        self.store_write_connections = [DatabaseConnection(connector, f"{name} store write {n}") for n in (1, 2)]
+        self.store_connections = (*self.store_read_connections, *self.store_write_connections)
         # If one connection is silent, the idle connections may be silent too. The heartbeat connection stays open,
         # because each heartbeat tests it, and reconnecting would delay fencing.
-        connector.silence_listeners += (connection.close_if_idle for connection in self.connections[1:])
+        connector.silence_listeners += (each.close_if_idle for each in (*self.connections[1:], *self.store_connections))
         self._operation_lock = asyncio.Lock()
         self._last_operation = 0
         self._confirmed_operation = 0
 
     @property
     def connections(self) -> tuple[DatabaseConnection, ...]:
-        """The permanent connections."""
+        """The permanent connections that every cluster uses."""
         return self.heartbeat_connection, self.wal_connection, self.metadata_connection, self.catalog_connection
 
     def close(self) -> None:
         """Drop the connections, after the last call."""
-        for connection in self.connections:
+        for connection in (*self.connections, *self.store_connections):
             connection.close()
 
     # --- membership ---

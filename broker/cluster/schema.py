@@ -51,8 +51,8 @@ _TABLES_BY_PRIVILEGES: Final = {
     "SELECT UPDATE": "cluster",
     "SELECT INSERT": "linked_objects",
     "SELECT INSERT UPDATE": "writers",
-    "SELECT INSERT DELETE": "metadata_log metadata_snapshots repair_requests segments",
-    "SELECT INSERT UPDATE DELETE": "health_reports heartbeats objects partitions snapshots wal",
+    "SELECT INSERT DELETE": "metadata_log metadata_snapshots object_parts repair_requests segments",
+    "SELECT INSERT UPDATE DELETE": "health_reports heartbeats objects partitions snapshots stored_objects wal",
 }
 _MISSING_PRIVILEGES: Final = """
     SELECT privilege || ' ON ' || string_agg('odradek.' || name, ', ')
@@ -141,6 +141,21 @@ async def read_version(session: asyncpg.Connection) -> int:
             f"{SCHEMA_VERSION}; upgrade the broker"
         )
     return int(version)
+
+
+async def check_store_kind(session: asyncpg.Connection, *, is_store_in_database: bool) -> None:
+    """Raise ClusterError if the database holds a cluster that has another kind of store than the caller's config."""
+    if not await session.fetchval(_TABLE_EXISTS, "cluster"):
+        return
+    for row in await session.fetch("SELECT * FROM odradek.cluster WHERE is_store_claimed"):
+        if row.get("is_store_in_database", False) != is_store_in_database:  # older schemas lack this column
+            advice = (
+                "an object store, but odradek.object.store.url is not set; set it to the URL of the cluster's store"
+                if is_store_in_database
+                else "its database, but odradek.object.store.url is set; remove that setting. To move to a bucket, "
+                "use `odradek cluster export` and `odradek cluster import`"
+            )
+            raise ClusterError(f"cluster {row['cluster_id']} keeps its records in {advice}")
 
 
 async def check_privileges(connection: DatabaseConnection) -> None:

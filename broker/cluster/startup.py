@@ -11,11 +11,11 @@ from typing import Final, TypeVar
 
 import asyncpg
 
-from odradek.broker.cluster.connection import POOLER_ADVICE, DatabaseConnection, transaction
+from odradek.broker.cluster.connection import CONNECTIONS_ADVICE, POOLER_ADVICE, DatabaseConnection, transaction
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
-from odradek.broker.cluster.schema import ClusterInfo, ensure_schema, upgrade_schema
+from odradek.broker.cluster.schema import ClusterInfo, check_store_kind, ensure_schema, upgrade_schema
 from odradek.broker.cluster.snapshots.generations import check_database_is_current
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
@@ -41,14 +41,20 @@ SESSION_CHECK_ROUNDS: Final = 10
 _SETTINGS_QUERY: Final = """
     SELECT current_setting('fsync'), current_setting('full_page_writes'), current_setting('synchronous_standby_names')
 """
+_RECORD_CLAIM: Final = """
+    UPDATE odradek.cluster SET is_store_claimed = true, is_store_in_database = $1,
+        schema_version = greatest(schema_version, CASE WHEN $1 THEN 7 END)
+"""
+"""A broker with a schema version below 7 does not know that the store can be in the database, and must not join."""
 _CONNECTION_LIMIT: Final = """
     SELECT least(nullif(rolconnlimit, -1), nullif(datconnlimit, -1)) FROM pg_roles, pg_database
     WHERE rolname = session_user AND NOT rolsuper AND datname = current_database()
 """
 
 
-async def check_sessions(database: ClusterDatabase) -> None:
+async def check_sessions(database: ClusterDatabase, *, is_store_in_database: bool = False) -> None:
     """Raise ClusterError unless each connection can have its own session, whose settings ensure durability."""
+    min_count = len(database.connections) + (len(database.store_connections) if is_store_in_database else 0)
     first, second = database.metadata_connection, database.catalog_connection
     mark = f"'{database.writer.id}'"
 
@@ -62,8 +68,8 @@ async def check_sessions(database: ClusterDatabase) -> None:
 
     async def attempt() -> None:
         limit = await first.run(lambda session: session.fetchval(_CONNECTION_LIMIT))
-        if limit is not None and limit < len(database.connections):
-            raise ClusterError(f"PostgreSQL allows {limit} connections; raise the CONNECTION LIMIT to ten per broker")
+        if limit is not None and limit < min_count:
+            raise ClusterError(f"PostgreSQL has a CONNECTION LIMIT of {limit}; {CONNECTIONS_ADVICE}")
         # A pooler either moves the first connection to another session, or lends its session to the second one.
         for _ in range(SESSION_CHECK_ROUNDS):
             if not await first.run(set_mark) or await second.run(is_marked):
@@ -89,18 +95,19 @@ async def open_cluster(connection: DatabaseConnection, new_cluster_id: str) -> C
     return cluster
 
 
-async def claim_store(
-    connection: DatabaseConnection, store: ObjectStore, cluster: ClusterInfo, *, is_dry_run: bool = False
-) -> None:
+async def claim_store(context: ClusterContext, cluster: ClusterInfo, *, is_dry_run: bool = False) -> None:
     """Check that the store's prefix belongs to the cluster, or take it if the cluster has none yet.
 
     Args:
         is_dry_run: Whether to leave an unused prefix unclaimed.
 
     Raises:
-        ClusterError: The prefix is not the cluster's.
+        ClusterError: The prefix is not the cluster's, or the cluster has another kind of store.
         StoreRejected: The bucket does not exist, or access is denied.
     """
+    connection, store = context.database.metadata_connection, context.store
+    is_in_database = context.config.is_store_in_database
+    check_kind = partial(check_store_kind, is_store_in_database=is_in_database)
 
     async def claim(is_claimed: bool) -> None:
         owner = await store.get_owner()
@@ -129,10 +136,13 @@ async def claim_store(
     async def claim_exclusively(session: asyncpg.Connection) -> None:
         # Without the row lock, two new brokers with different URLs could each take their own prefix.
         async with transaction(session):
-            await claim(await session.fetchval("SELECT is_store_claimed FROM odradek.cluster FOR UPDATE"))
+            is_claimed = await session.fetchval("SELECT is_store_claimed FROM odradek.cluster FOR UPDATE")
+            await check_kind(session)
+            await claim(is_claimed)
             if not is_dry_run:
-                await session.execute("UPDATE odradek.cluster SET is_store_claimed = true")
+                await session.execute(_RECORD_CLAIM, is_in_database)
 
+    await _retry("PostgreSQL", partial(connection.run, check_kind))
     attempt = partial(claim, True) if cluster.is_store_claimed else partial(connection.run, claim_exclusively)
     await _retry("the object store", attempt)
 

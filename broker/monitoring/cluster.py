@@ -12,6 +12,7 @@ from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.clock import ClusterClock
 from odradek.broker.cluster.connection import DatabaseConnection
 from odradek.broker.cluster.context import ClusterContext
+from odradek.broker.cluster.database_usage import DatabaseUsageMonitor
 from odradek.broker.cluster.host import ClusterHosting
 from odradek.broker.cluster.membership.health import ClusterHealth
 from odradek.broker.cluster.membership.leadership import LeadershipManager
@@ -33,6 +34,7 @@ class ClusterMonitor:
     hydrator: LogHydrator
     compaction_uploader: CompactionUploader
     store_maintenance: StoreMaintenance
+    database_usage: DatabaseUsageMonitor
     peer_offsets: PeerOffsets
     host: ClusterHosting
     leadership: LeadershipManager
@@ -67,6 +69,8 @@ class ClusterMonitor:
             yield RemoteProblem("PostgreSQL is unavailable", reason, "DATABASE_UNAVAILABLE")
         if reason := self.health.write_error:
             yield RemoteProblem("Writes are failing", reason, "WRITES_FAILING")
+        if reason := self.database_usage.limit_error:
+            yield RemoteProblem("Producers are rejected", reason, "WRITES_FAILING")
         if reason := self.context.writer.clock_error:
             yield RemoteProblem("A clock is wrong", reason, "CLOCK_SKEW")
         if self.wal.capacity.is_rejecting:

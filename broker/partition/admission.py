@@ -47,8 +47,8 @@ class WalCapacity(Protocol):
     async def wait_for_capacity(self) -> None:
         """Wait, for a limited time, until a producer may try to append. It must then do so without suspending."""
 
-    def accepts_append(self, is_from_client: bool) -> bool:
-        """Return whether there is capacity for another batch. Coordinators may use a reserve."""
+    def check_append(self, is_from_client: bool) -> str | None:
+        """Return an error message if there is no capacity for another batch. Coordinators may use a reserve."""
 
 
 class DirectWriteCapacity(Protocol):

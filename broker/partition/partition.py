@@ -398,8 +398,8 @@ class Partition:
             raise disk.create_space_error("has reached its disk budget, and its remaining records are protected")
         if wal is not None and self.failure is not None:
             raise self.failure.with_traceback(None)
-        if wal is not None and not wal.accepts_append(is_from_client):
-            raise NotEnoughReplicas("The write-ahead log is full, because PostgreSQL or the object store is too slow.")
+        if wal is not None and (message := wal.check_append(is_from_client)) is not None:
+            raise NotEnoughReplicas(message)
 
     def append_copied(self, batches: Buffer) -> None:
         """Append to a mirror topic, keeping the offsets and leader epochs. Blocks and raises like `append`.

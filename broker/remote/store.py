@@ -50,7 +50,7 @@ class ObjectStore:
     still be applied, even later.
 
     Args:
-        url: The value of odradek.object.store.url.
+        url: The value of odradek.object.store.url, or the name of a store that has no URL. It appears in messages.
         stats: Its `store_error` is kept up to date.
         has_remote_segments: Returns whether the store may hold records of this cluster. If so, a prefix without an
             owner is the wrong place, or a file system that is not mounted, and `claim` does not take it.
@@ -68,7 +68,6 @@ class ObjectStore:
         has_remote_segments: Callable[[], bool] = lambda: False,
         create_backend: Callable[[str], Backend] | None = None,
     ) -> None:
-        check_object_store_url(url)
         self.url = url
         self.has_remote_segments = has_remote_segments
         self._stats = stats or RemoteStats()
@@ -260,6 +259,12 @@ class ObjectStore:
             async for info in self._backend.list(prefix):
                 yield info
 
+    async def remove_abandoned_writes(self) -> None:
+        """Delete the partial objects that no broker has written to for an hour, if the backend can find them."""
+        self.check_claimed()
+        async with self._request("delete partial objects from"):
+            await self._backend.remove_abandoned_writes(ABANDONED_WRITE_AGE_S)
+
     async def close(self) -> None:
         """Stop discarding partial objects. Call it after the last request, and before the event loop closes."""
         await self._tasks.close()
@@ -350,7 +355,8 @@ async def _capture_error(call: Awaitable[None]) -> RemoteStorageError | None:
 
 
 def open_backend(url: str) -> Backend:
-    """Return the backend for the scheme of a valid URL."""
+    """Return the backend for the scheme of a URL, or raise InvalidConfig."""
+    check_object_store_url(url)
     if url.startswith("file://"):
         return FileBackend(Path(unquote(url.removeprefix("file://"))))
     require_extras(tiered=f"{url.partition(':')[0]}:// object stores")

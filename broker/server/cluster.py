@@ -24,9 +24,10 @@ from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.catalog.pack_cache import DiskPackCache
 from odradek.broker.cluster.catalog.release_check import ReleaseCheck
 from odradek.broker.cluster.clock import ClusterClock
-from odradek.broker.cluster.context import ClusterContext
+from odradek.broker.cluster.context import ClusterContext, create_store
 from odradek.broker.cluster.controller import SharedController
 from odradek.broker.cluster.database import ClusterDatabase
+from odradek.broker.cluster.database_usage import MAX_BYTES_KEY, DatabaseUsageMonitor
 from odradek.broker.cluster.errors import ClusterError, DatabaseRegressed
 from odradek.broker.cluster.host import ClusterHosting
 from odradek.broker.cluster.membership.health import ClusterHealth
@@ -59,7 +60,6 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.remote.reader import MAINTENANCE_INTERVAL_MS
 from odradek.broker.remote.stats import RemoteStats
-from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.errors import BrokerStopping
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.lifecycle import LifecycleStep, noop
@@ -133,12 +133,15 @@ class ClusterMode:
             executors=runtime.executors,
             now_ms=lambda: runtime.clock.now_ms(),
         )
+        config = build_cluster_config(runtime.static_resolver)
+        database = ClusterDatabase(get("odradek.cluster.postgres.url"), writer, has_connected=is_rejoining)
         self.context = context = ClusterContext(
-            config=build_cluster_config(runtime.static_resolver),
+            config=config,
             writer=writer,
-            database=ClusterDatabase(get("odradek.cluster.postgres.url"), writer, has_connected=is_rejoining),
-            store=ObjectStore(
-                get("odradek.object.store.url"),
+            database=database,
+            store=create_store(
+                config,
+                database,
                 self.remote_stats,
                 has_remote_segments=lambda: self._cluster.is_store_claimed,
                 create_backend=runtime.environment.open_store_backend,
@@ -156,7 +159,11 @@ class ClusterMode:
             lambda: self.controller.image.end_offset,
             self.clock,
         )
-        self.wal = WriteAheadLog(context, lambda: self.offloader.request())
+        self.database_usage = DatabaseUsageMonitor(
+            database.catalog_connection,
+            lambda: runtime.dynamic_config.resolver(self.controller.image).get(MAX_BYTES_KEY),
+        )
+        self.wal = WriteAheadLog(context, lambda: self.offloader.request(), lambda: self.database_usage.limit_error)
         self.offloader: Offloader = Offloader(
             context, self.wal, lambda partition: self.maintenance.retention.delete_old_segments(partition)
         )
@@ -215,6 +222,7 @@ class ClusterMode:
             hydrator=self.hydrator,
             compaction_uploader=self.compaction_uploader,
             store_maintenance=self.store_maintenance,
+            database_usage=self.database_usage,
             peer_offsets=PeerOffsets(writer.node_id, runtime.clock, lambda: self.peers),
             host=self.host,
             leadership=self.leadership,
@@ -399,12 +407,12 @@ class ClusterMode:
         runtime, connection = self._runtime, self.context.database.metadata_connection
         new_cluster_id = runtime.config.cluster_id or format_uuid(random_uuid(runtime.rng.random_bytes))
         if not self._is_rejoining:
-            await check_sessions(self.context.database)
+            await check_sessions(self.context.database, is_store_in_database=self.context.config.is_store_in_database)
         self._cluster = await open_cluster(connection, new_cluster_id)
         await check_privileges(connection)
         await log_unsafe_settings(connection)
         if not self._cluster.is_store_claimed:  # otherwise the cache would get an id that a restore then replaces
-            await claim_store(connection, self.context.store, self._cluster, is_dry_run=True)
+            await claim_store(self.context, self._cluster, is_dry_run=True)
             await self.context.store.probe(runtime.config.node_id, is_strict=True)
 
     async def _lock_dirs(self) -> None:
@@ -422,7 +430,7 @@ class ClusterMode:
             )
         if self._is_rejoining:
             await wait_until_probe_passes(self.context, cluster_id, WATCHDOG_INTERVAL_MS / 1000)
-        await claim_store(self.context.database.metadata_connection, self.context.store, self._cluster)
+        await claim_store(self.context, self._cluster)
         await reject_outdated_database(self.context, self._cluster)
 
     async def _load_metadata(self, shared: SharedSteps) -> None:
@@ -458,6 +466,9 @@ class ClusterMode:
         storage, context, controller = self.storage, self.context, self.controller
         self._is_hosting = True
         self.health.start()
+        if context.config.is_store_in_database:
+            await self.database_usage.measure()  # so that the limit also applies to the first request
+            context.tasks.spawn("database usage", self.database_usage.run())
         controller.subscribe(self.host.on_metadata_update)
         shared.subscribe(lambda: controller.subscribe(self.leadership.on_metadata_update))
         registration = shared.build_registration(context.writer.id.to_bytes(16, "big"))

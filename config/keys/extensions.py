@@ -100,7 +100,7 @@ KEYS: tuple[ConfigKey, ...] = (
         None,
         None,
         "Location of the remote tier: s3://bucket/prefix or file:///path; gs:// and az:// are untested. Required with "
-        "remote.log.storage.system.enable.",
+        "remote.log.storage.system.enable. A cluster without it keeps its objects in PostgreSQL.",
     ),
     broker_key(
         "odradek.remote.orphan.sweep.interval.ms",
@@ -122,8 +122,17 @@ KEYS: tuple[ConfigKey, ...] = (
         PASSWORD,
         None,
         None,
-        "Enables cluster mode: postgresql://user:password@host:port/database. Brokers with the same URL and the same "
-        "odradek.object.store.url form a cluster. The PGPASSWORD and other PG* environment variables also apply.",
+        "Enables cluster mode: postgresql://user:password@host:port/database. Brokers with the same database "
+        "form a cluster. The PGPASSWORD and other PG* environment variables also apply.",
+    ),
+    broker_key(
+        "odradek.cluster.postgres.max.bytes",
+        LONG,
+        -1,
+        Range(-1),
+        "Size of the objects in PostgreSQL at which producers get a retriable error; -1 for no limit. Reads, offset "
+        "commits and deletions continue. It applies only without odradek.object.store.url.",
+        CLUSTER_WIDE,
     ),
     broker_key(
         "odradek.cluster.session.timeout.ms",
@@ -184,7 +193,7 @@ KEYS: tuple[ConfigKey, ...] = (
         3_600_000,
         Range(0),
         "Time for which an unreferenced object is kept even if no snapshot needs it. A database dump is complete only "
-        "within this time.",
+        "within this time. Without odradek.object.store.url, a dump is always complete, and the default is a minute.",
     ),
     broker_key(
         "odradek.cluster.snapshot.interval.ms",
@@ -192,7 +201,7 @@ KEYS: tuple[ConfigKey, ...] = (
         240_000,
         Range(0),
         "Time between the snapshots of the database that are written to the object store. A restore loses the changes "
-        "after its snapshot. 0 disables snapshots.",
+        "after its snapshot. 0 disables snapshots. None are taken without odradek.object.store.url.",
     ),
     broker_key(
         "odradek.cluster.snapshot.retention.ms",

@@ -144,7 +144,7 @@ class Testbed:
         properties = {"auto.leader.rebalance.enable": "false", **(properties or {}), **overrides}
         with self.bench.create_directory() as home:
             s3 = None if has_file_store else self.seaweedfs.new_location()
-            cluster = Cluster(home, self.postgres, properties, s3=s3)
+            cluster = Cluster(home, self.postgres, properties, s3=s3, has_file_store=has_file_store)
             if cloud and s3:
                 url = self.postgres.url(cluster.database, port=cloud.postgres_port)
                 cluster.properties["odradek.cluster.postgres.url"] = url

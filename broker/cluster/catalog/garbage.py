@@ -89,7 +89,8 @@ class GarbageCollector:
                 break
 
     async def sweep(self) -> None:
-        """Delete the orphans that are older than the deletion delay, or raise RemoteStorageError."""
+        """Delete abandoned uploads, and the orphans that are older than the deletion delay. Raises like `collect`."""
+        await self._context.store.remove_abandoned_writes()
         # An object that is written after this time may belong to a writer that registers after the next line.
         start_ms = self._clock.now_ms()
         floors = await self._context.database.read_object_floors()

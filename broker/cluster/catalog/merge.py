@@ -3,7 +3,7 @@
 A partition's segments are divided into *runs*: adjacent segments that may become one without making retention much
 coarser.
 
-- A run that has reached the target size (normally 8 MiB) becomes one segment, which is never merged again.
+- A run that has reached the size of a large segment becomes one segment, which is never merged again.
 - A run with a segment that has been in a shared pack for a day becomes one segment in its own object. Otherwise a
   record that is retained for long would keep its whole pack.
 - In other runs, sixteen adjacent segments of similar size become one, so each byte is rewritten only a few times.
@@ -24,8 +24,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from odradek.broker.cluster.catalog import packs
-from odradek.broker.cluster.catalog.packs import PlannedSegment, upload_segments
+from odradek.broker.cluster.catalog.packs import PlannedSegment, get_large_segment_bytes, upload_segments
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.broker.runtime.executors import Pool
@@ -82,7 +81,11 @@ def max_merge_span_ms(config: LogConfig) -> int:
 
 
 def plan_merges(
-    segments: Iterable[RemoteSegment], config: LogConfig, overdue_ids: Collection[bytes], damaged_ids: Collection[bytes]
+    segments: Iterable[RemoteSegment],
+    config: LogConfig,
+    overdue_ids: Collection[bytes],
+    damaged_ids: Collection[bytes],
+    large_bytes: int,
 ) -> list[Merge]:
     """Choose the merges of one partition.
 
@@ -90,9 +93,10 @@ def plan_merges(
         segments: The partition's segments, in offset order.
         overdue_ids: The segments that must leave their shared packs.
         damaged_ids: The segments that cannot be read.
+        large_bytes: The result of `get_large_segment_bytes`.
     """
     # A run can have almost twice the target size.
-    target_bytes = min(packs.LARGE_SEGMENT_BYTES, config.segment_bytes, config.strict_segment_bytes // 2)
+    target_bytes = min(large_bytes, config.segment_bytes, config.strict_segment_bytes // 2)
     if (retention_bytes := get_retention_limits(config).retention_bytes) is not None:
         target_bytes = min(target_bytes, retention_bytes // RETENTION_FRACTION)
     merges = []
@@ -225,7 +229,8 @@ class SegmentMerger:
             return []
         log, segments = owned.partition.log, owned.remote
         segments.compress()  # not in offloads, which apply the segments of all partitions without yielding
-        plan = partial(plan_merges, iter(segments), log.config, self._overdue_ids, self.damaged_ids)
+        large_bytes = get_large_segment_bytes(self._context.config)
+        plan = partial(plan_merges, iter(segments), log.config, self._overdue_ids, self.damaged_ids, large_bytes)
         is_small = len(owned.remote) <= MAX_INLINE_PLAN_SEGMENTS
         return plan() if is_small else await self._context.executors.run(Pool.CPU, plan)
 

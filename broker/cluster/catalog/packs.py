@@ -24,6 +24,7 @@ from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.writer import NewObject
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.views import ClusterConfig
 from odradek.storage.errors import CorruptRecord, StorageError
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.upload import READ_BYTES, BatchUpload, LinkedUpload, StoredChunk, plan_range_uploads
@@ -31,7 +32,9 @@ from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 from odradek.storage.segment.txn_index import decode_aborted_txns, encode_aborted_txns
 
 LARGE_SEGMENT_BYTES: Final = 8 * 1024 * 1024
-"""The size from which a segment gets its own pack."""
+"""The size from which a segment gets its own pack, and is not merged."""
+LARGE_DATABASE_SEGMENT_BYTES: Final = 1024 * 1024
+"""The same for a store in the database, where a request costs little, but each merge adds to PostgreSQL's own WAL."""
 MIN_LINKED_CHUNK_BYTES: Final = 512 * 1024
 """The mean chunk size from which a large segment is linked. Reading it takes one request per chunk."""
 MAX_SHARED_PACK_BYTES: Final = 16 * 1024 * 1024
@@ -60,6 +63,11 @@ class UploadedPacks(NamedTuple):
     """In the planned order. A segment is omitted if it has been removed from its local log in the meantime."""
     linked_keys: dict[bytes, list[str]]
     """The WAL objects of each linked segment, by segment id."""
+
+
+def get_large_segment_bytes(config: ClusterConfig) -> int:
+    """Return the size from which a segment gets its own pack in a cluster's store."""
+    return LARGE_DATABASE_SEGMENT_BYTES if config.is_store_in_database else LARGE_SEGMENT_BYTES
 
 
 def plan_segments(
@@ -122,7 +130,7 @@ async def upload_segments(
         await context.executors.run(Pool.BACKGROUND, partial(_locate, entries))
     _raise_errors(entries)
     with ExitStack() as reservations:
-        groups = _group([entry for entry in entries if entry.error is None])
+        groups = _group([entry for entry in entries if entry.error is None], get_large_segment_bytes(context.config))
         packs = [_Pack(reservations.enter_context(context.writer.new_object("packs")), group) for group in groups]
         await _upload_packs(context, packs, is_urgent)
         yield UploadedPacks(
@@ -162,7 +170,7 @@ def _raise_errors(entries: Sequence[_Entry]) -> None:
             raise entry.error
 
 
-def _group(entries: Sequence[_Entry]) -> list[list[_Entry]]:
+def _group(entries: Sequence[_Entry], large_bytes: int) -> list[list[_Entry]]:
     large: list[list[_Entry]] = []
     shared: list[list[_Entry]] = []
     linked = [entry for entry in entries if entry.source.batches.locations]
@@ -171,7 +179,7 @@ def _group(entries: Sequence[_Entry]) -> list[list[_Entry]]:
         size = entry.source.batches.size
         if entry.source.batches.locations:
             continue
-        if size >= LARGE_SEGMENT_BYTES or entry.source.needs_own_pack:
+        if size >= large_bytes or entry.source.needs_own_pack:
             large.append([entry])
             continue
         if not shared or shared_bytes + size > MAX_SHARED_PACK_BYTES:

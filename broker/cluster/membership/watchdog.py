@@ -121,7 +121,10 @@ class WriteWatchdog:
         writer.is_failing = problem is not None
         if writer.is_failing:
             writer.passed_probe_count = 0
-        is_server_wide = connection.last_error is not None and connection.last_sqlstate in _SERVER_WIDE_SQLSTATES
+        is_server_wide = any(
+            each.last_error is not None and each.last_sqlstate in _SERVER_WIDE_SQLSTATES
+            for each in (connection, *self._context.database.store_write_connections)
+        )
         if problem is None or is_server_wide or not writer.has_lease():
             self._baselines = {}
             return None

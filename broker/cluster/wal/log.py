@@ -130,6 +130,7 @@ class WriteAheadLog:
 
     Args:
         on_offload_due: Called when the WAL has grown enough for an offload, and then not until after `on_trimmed`.
+        get_limit_error: Returns an error message while the store must not take more records from producers.
 
     Attributes:
         committed_sequence: The number of the latest committed row, or 0.
@@ -141,8 +142,14 @@ class WriteAheadLog:
         failed_upload_count: The number of uploads that failed or were too slow.
     """
 
-    def __init__(self, context: ClusterContext, on_offload_due: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        context: ClusterContext,
+        on_offload_due: Callable[[], None],
+        get_limit_error: Callable[[], str | None] = lambda: None,
+    ) -> None:
         self._context = context
+        self._get_limit_error = get_limit_error
         self._loop = asyncio.get_running_loop()
         self._budget = InlineBudget(context.config.inline_bytes_per_second)
         self._streams: dict[Partition, _Stream] = {}
@@ -247,9 +254,11 @@ class WriteAheadLog:
         """See `WalCapacity`."""
         await self.capacity.wait()
 
-    def accepts_append(self, is_from_client: bool) -> bool:
+    def check_append(self, is_from_client: bool) -> str | None:
         """See `WalCapacity`."""
-        return not self.capacity.is_rejecting if is_from_client else self.capacity.has_reserve
+        if self.capacity.is_rejecting if is_from_client else not self.capacity.has_reserve:
+            return "The write-ahead log is full, because PostgreSQL or the object store is too slow."
+        return self._get_limit_error() if is_from_client else None
 
     def request_commit(self) -> None:
         """Do nothing, because every batch is committed as soon as possible."""

@@ -60,10 +60,21 @@ membership.gauge(
     lambda cluster: int(bool(cluster.context.writer.clock_error)),
 )
 
-write_errors = METRICS.table(("reason",), lambda cluster: label_items(cluster.health.check_writes().items()))
+membership.gauge(
+    "odradek_cluster_postgres_stored_bytes",
+    "Size of the cluster's objects in PostgreSQL, without the write-ahead log. Absent with odradek.object.store.url",
+    lambda cluster: None if (usage := cluster.database_usage.latest) is None else usage.stored_bytes,
+)
+
+
+def _list_write_errors(cluster: ClusterMonitor) -> Rows[str | None]:
+    return label_items({**cluster.health.check_writes(), "size_limit": cluster.database_usage.limit_error}.items())
+
+
+write_errors = METRICS.table(("reason",), _list_write_errors)
 write_errors.gauge(
     "odradek_cluster_writes_failing",
-    "1 if the broker cannot write for this reason (postgres, wal_full or disk), otherwise 0",
+    "1 if the broker cannot write for this reason (postgres, wal_full, disk or size_limit), otherwise 0",
     lambda error: int(error is not None),
 )
 

@@ -21,7 +21,8 @@ DESCRIPTIONS = {
     "database is not needed.",
     "restore": "Fill an empty database from a cluster snapshot in the object store. Changes after the snapshot are "
     "lost, and ALL BROKERS THAT USE THE STORE WITH ANOTHER DATABASE STOP. Pass the config of a broker, with the URL of "
-    "the empty database. If the command is interrupted, run it again. Exit status: 0 on success, "
+    "the empty database. A cluster without odradek.object.store.url has no snapshots: restore PostgreSQL's own "
+    "backup, and add --from-database. If the command is interrupted, run it again. Exit status: 0 on success, "
     f"{EXIT_OBJECTS_MISSING} if it has succeeded although objects are missing, otherwise {EXIT_CANNOT_MIGRATE}.",
 }
 
@@ -45,6 +46,11 @@ def run(action: str, arguments: Sequence[str]) -> int:
     parser.add_argument("--json", action="store_true", help="print one JSON object per line")
     options = parser.parse_args(arguments)
     resolver = resolve_cluster_config(parser, options)
+    if not resolver.get("odradek.object.store.url") and not (action == "restore" and options.from_database):
+        parser.error(
+            "a cluster without odradek.object.store.url has no snapshots; restore PostgreSQL's own backup, and then "
+            "run `odradek cluster restore --from-database`"
+        )
     with translate_errors():
         return asyncio.run((_restore if action == "restore" else _list)(resolver, options))
 
@@ -88,7 +94,8 @@ async def _restore(resolver: ConfigResolver, options: argparse.Namespace) -> int
         source = f"snapshot {snapshot.name} of {_format_time(snapshot)}" if snapshot else "the database"
         verb = "this was a dry run; would restore" if options.dry_run else "restored"
         damage = f"; {missing_count} objects are missing, so run `odradek cluster repair`" if missing_count else ""
-        print_lines([f"a restore stops all brokers that use {context.store.url} with another database"])
+        if url := context.config.store_url:
+            print_lines([f"a restore stops all brokers that use {url} with another database"])
         print_lines([f"{verb} cluster {image.cluster_id} from {source}{damage}"])
     return EXIT_OBJECTS_MISSING if missing_count else 0
 

@@ -28,11 +28,12 @@ from odradek.storage.errors import StorageError
 
 EXIT_CANNOT_MIGRATE = 2
 _CONFIG_HELP = (
-    "Add odradek.cluster.postgres.url and odradek.object.store.url, for example with --override. If the command is "
+    "Add odradek.cluster.postgres.url, and odradek.object.store.url if the cluster has a bucket, for example with "
+    "--override. If the command is "
     f"interrupted, run it again. Exit status: 0 on success, otherwise {EXIT_CANNOT_MIGRATE}."
 )
 DESCRIPTIONS = {
-    "import": "Import a cleanly stopped single node into an empty database and an object store, and activate the "
+    "import": "Import a cleanly stopped single node into an empty database, and activate the "
     "cluster. The directories are then marked so that no broker uses them, and nothing is deleted from them. Pass the "
     f"config of the single node. {_CONFIG_HELP}",
     "export": "Deactivate a cluster whose brokers are all stopped, and write its data to the empty directories of a "
@@ -65,7 +66,7 @@ def resolve_cluster_config(parser: CommandParser, options: Namespace) -> ConfigR
     # The warnings would describe a cluster member, for example that it ignores metadata.log.dir.
     resolver = resolve_broker_config(options, error_status=EXIT_CANNOT_MIGRATE, print_warnings=False)
     if not resolver.is_clustered:
-        parser.error("the config must set odradek.cluster.postgres.url and odradek.object.store.url")
+        parser.error("the config must set odradek.cluster.postgres.url")
     return resolver
 
 

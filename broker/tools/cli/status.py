@@ -34,7 +34,7 @@ from odradek.protocol.errors import ErrorCode
 
 MIN_TIME_UNTIL_FULL_MS = 4 * 3_600_000
 MAX_BACKUP_AGE_S = 2 * 86_400
-MAX_BACKUP_SPACE_FRACTION = 0.8
+MAX_SPACE_FRACTION = 0.8
 MAX_PROBLEMS = 5
 MAX_LISTED_NAMES = 3
 TOPICS_PER_REQUEST = 1000
@@ -44,6 +44,7 @@ CHECKED_PROBLEMS = (*CERTIFICATE_PROBLEMS, "disk_fills_soon")
 NEXT_STEPS = {
     "backed up": "See the guide “Back up and restore”. If you use the timer, read `sudo journalctl -u odradek-backup`.",
     "certificate": "Renew it with `odradek init DIR --renew`, or replace the keystore. No restart is needed.",
+    "database": "Reduce retention, delete topics, or raise odradek.cluster.postgres.max.bytes.",
     "secured": "See the guide “Run in production”.",
 }
 CONNECTION_STEPS = {
@@ -57,6 +58,8 @@ DISK_PROBLEMS = ("log_dir_offline", "disk_stalled", "slow_disk", "disk_full", "l
 class Level(IntEnum):
     """The result of a check. The worst one is the command's exit status."""
 
+    UNKNOWN = -1
+    """The broker cannot know the result, so it does not affect the verdict."""
     OK = 0
     WARNING = 1
     ERROR = 2
@@ -110,7 +113,7 @@ def _format_report(checks: list[Check]) -> list[str]:
     problems = [check for check in checks if check.name == "problem"]
     lines = []
     for name, level, detail, next_step in checks[: len(checks) - max(len(problems) - MAX_PROBLEMS, 0)]:
-        lines.append(f"{'ok' if level is Level.OK else level.name:<8} {name:<12} {detail}")
+        lines.append(f"{level.name if level > Level.OK else level.name.lower():<8} {name:<12} {detail}")
         lines += [f"{'':<22}{next_step}"] if next_step else []
     if len(problems) > MAX_PROBLEMS:
         lines.append(f"{'':<22}and {len(problems) - MAX_PROBLEMS} more; see the console or --json")
@@ -141,9 +144,10 @@ class _Report:
             ("durable", self._check_durability),
             ("secured", self._check_security),
             ("compiled", self._check_build),
-            ("backed up", self._check_backup),
+            ("backed up", self._check_database_backup if self._database else self._check_backup),
             ("certificate", self._check_certificate),
             ("disk", self._check_disks),
+            *([("database", self._check_database_size)] if self._database else []),
         ):
             try:
                 row = Check(name, *check())
@@ -194,6 +198,11 @@ class _Report:
         info: dict[str, Any] = self._overview["broker"]["info"]
         return info
 
+    @property
+    def _database(self) -> dict[str, Any]:
+        """The `DatabaseRow`, which is empty unless the broker keeps its objects in PostgreSQL."""
+        return (self._overview.get("cluster") or {}).get("database") or {}
+
     def _get_level(self, kinds: Sequence[str]) -> Level:
         """Return the worst level among this broker's problems of these kinds."""
         issues = (each for each in self._overview["broker"]["health"]["issues"] if each["node_id"] is None)
@@ -236,7 +245,8 @@ class _Report:
 
     def _check_durability(self) -> Result:
         if self._info["is_clustered"]:
-            return Level.OK, "Acknowledged records are as durable as PostgreSQL and the object store."
+            services = "PostgreSQL" if self._database else "PostgreSQL and the object store"
+            return Level.OK, f"Acknowledged records are as durable as {services}."
         if self._config["odradek.log.flush.on.append"] == "true":
             return Level.OK, "Every acknowledged write survives a power failure."
         if self._config["odradek.log.journal.enable"] != "true":
@@ -302,9 +312,33 @@ class _Report:
         if max_bytes := info.get("max_backup_log_bytes"):
             log_bytes = sum(each["size_bytes"] or 0 for each in self._overview["inventory"]["log_dirs"])
             text += f" Backups fit until the logs grow from {format_bytes(log_bytes)} to {format_bytes(max_bytes)}."
-            if log_bytes > MAX_BACKUP_SPACE_FRACTION * max_bytes:
+            if log_bytes > MAX_SPACE_FRACTION * max_bytes:
                 return Level.WARNING, f"{text} Give them more space, or reduce retention."
         return Level.WARNING if is_overdue else Level.OK, text
+
+    def _check_database_backup(self) -> Result:
+        archiving, age_s = self._database["archiving"], self._database["archive_age_seconds"]
+        text = "PostgreSQL's own backup is the cluster's backup, and the broker cannot see it."
+        if archiving is not None:
+            text += f" WAL archiving is {archiving}."
+        if archiving != "off" and age_s is not None:
+            text += f" The last WAL file was archived {format_duration(max(age_s, 0))} ago."
+        if archiving == "failing":
+            return Level.WARNING, text, "Read PostgreSQL's log. It keeps all unarchived WAL files, which fill its disk."
+        return Level.UNKNOWN, text, "See the guide “Back up and restore a cluster”."
+
+    def _check_database_size(self) -> Result:
+        usage = self._database
+        stored_bytes, growth_bytes, max_bytes = usage["stored_bytes"], usage["growth_bytes"], usage["max_bytes"]
+        text = (
+            f"It stores {format_bytes(stored_bytes)}, {format_bytes(abs(growth_bytes))} "
+            f"{'less' if growth_bytes < 0 else 'more'} than {format_duration(usage['growth_seconds'])} ago. "
+            f"Its tables take {format_bytes(usage['table_bytes'])}."
+        )
+        if max_bytes is None:
+            return Level.OK, f"{text} There is no limit, and the broker cannot see PostgreSQL's free space."
+        level = Level.WARNING if stored_bytes >= MAX_SPACE_FRACTION * max_bytes else Level.OK
+        return level, f"{text} Producers are rejected once it stores {format_bytes(max_bytes)}."
 
     def _check_disks(self) -> Result:
         rows = fetch_forecasts(self._client, [self._info["node_id"]])

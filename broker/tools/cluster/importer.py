@@ -132,7 +132,7 @@ class ClusterImport:
         async with connect(self._resolver) as context:
             database, connection = context.database, context.database.metadata_connection
             await self._check_tiered_segments(context, tier)
-            await claim_store(connection, context.store, await ensure_schema(connection, tier.cluster_id))
+            await claim_store(context, await ensure_schema(connection, tier.cluster_id))
             await context.store.probe(context.writer.node_id, is_strict=True)
             if await begin_import(database, source.fingerprint):
                 self._notify("the directories have changed since the interrupted import, which starts again")

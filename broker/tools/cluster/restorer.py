@@ -16,7 +16,7 @@ import asyncpg
 
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import EPOCH, read_image
-from odradek.broker.cluster.schema import SCHEMA_VERSION, list_tables, lock_schema, migrate, read_version
+from odradek.broker.cluster.schema import FIRST_VERSION, SCHEMA_VERSION, list_tables, lock_schema, migrate, read_version
 from odradek.broker.cluster.snapshots.format import END, Frame, Snapshot, list_snapshots, read_frames
 from odradek.broker.cluster.snapshots.generations import (
     begin_generation,
@@ -31,7 +31,13 @@ from odradek.broker.metadata.schema_ids import SCHEMA_ID_GAP, skip_schema_ids
 from odradek.broker.metadata.snapshot import encode_snapshot, image_records
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
-from odradek.broker.tools.cluster.session import POSTGRES_URL_KEY, TOOL_NODE_ID, MigrationError
+from odradek.broker.tools.cluster.session import (
+    POSTGRES_URL_KEY,
+    TOOL_NODE_ID,
+    MigrationError,
+    check_config,
+    read_cluster,
+)
 from odradek.broker.tools.inventory import DAMAGE, Progress
 from odradek.storage.errors import CorruptRemoteObject
 from odradek.storage.remote.layout import CLUSTER_KEY, decode_document, encode_owner
@@ -128,6 +134,9 @@ class DatabaseRestore:
             ClusterError, RemoteStorageError: The database or the store has failed. Run the restore again.
         """
         connection = self.context.database.metadata_connection
+        if self.keeps_database:
+            await read_cluster(self.context.database, FIRST_VERSION)
+            await check_config(self.context)
         try:
             return await connection.run(self._restore, timeout_s=TIMEOUT_S, transfer_s=TIMEOUT_S)
         finally:

@@ -12,19 +12,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final, NamedTuple
 
 import asyncpg
 
 from odradek.broker.cluster.connection import transaction
-from odradek.broker.cluster.context import ClusterContext
+from odradek.broker.cluster.context import ClusterContext, create_store
 from odradek.broker.cluster.database import ClusterDatabase
-from odradek.broker.cluster.schema import FIRST_VERSION, SCHEMA_VERSION, require_version
+from odradek.broker.cluster.schema import FIRST_VERSION, SCHEMA_VERSION, check_store_kind, require_version
 from odradek.broker.cluster.snapshots.format import list_snapshots
 from odradek.broker.cluster.snapshots.generations import check_database_is_current
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.tools.repair.plan import Change
@@ -75,11 +75,12 @@ def single_node_config(resolver: ConfigResolver) -> ConfigResolver:
 async def connect(resolver: ConfigResolver) -> AsyncIterator[ClusterContext]:
     """Yield the cluster's components for a writer that is not registered yet."""
     writer = Writer(int.from_bytes(SystemRng().random_bytes(8), "big") >> 1, TOOL_NODE_ID, lambda _: None)
+    config, database = build_cluster_config(resolver), ClusterDatabase(resolver.get(POSTGRES_URL_KEY), writer)
     context = ClusterContext(
-        config=build_cluster_config(resolver),
+        config=config,
         writer=writer,
-        database=ClusterDatabase(resolver.get(POSTGRES_URL_KEY), writer),
-        store=ObjectStore(resolver.get("odradek.object.store.url")),
+        database=database,
+        store=create_store(config, database),
         executors=Executors(),
         tasks=TaskOwner("migration"),
         image=lambda: MetadataImage(""),
@@ -91,6 +92,12 @@ async def connect(resolver: ConfigResolver) -> AsyncIterator[ClusterContext]:
         await context.store.close()
         context.database.close()
         context.executors.close()
+
+
+async def check_config(context: ClusterContext) -> None:
+    """Raise ClusterError if the database holds a cluster with another kind of store than the configured one."""
+    check = partial(check_store_kind, is_store_in_database=context.config.is_store_in_database)
+    await context.database.metadata_connection.run(check)
 
 
 async def read_cluster(database: ClusterDatabase, min_version: int = SCHEMA_VERSION) -> ClusterState:
@@ -120,6 +127,7 @@ async def read_complete_cluster(context: ClusterContext) -> ClusterState:
             "the database has no metadata: the cluster has never run, its import is incomplete, or it needs "
             "`odradek cluster restore`"
         )
+    await check_config(context)
     if await context.store.get_owner() != cluster.cluster_id:
         raise MigrationError(f"{context.store.url} is not the object store of cluster {cluster.cluster_id}")
     return cluster

@@ -408,6 +408,18 @@ class BrokerRow(NamedTuple):
     """None unless the user may describe everything."""
 
 
+class DatabaseRow(NamedTuple):
+    """The object store in a cluster's database. `DatabaseUsage` describes the fields."""
+
+    stored_bytes: int
+    table_bytes: int
+    max_bytes: int | None
+    growth_bytes: int
+    growth_seconds: float
+    archiving: str | None
+    archive_age_seconds: float | None
+
+
 class ClusterSummary(NamedTuple):
     """The brokers of a cluster, and this broker's read lease, write-ahead log (WAL) and offloads."""
 
@@ -419,6 +431,8 @@ class ClusterSummary(NamedTuple):
     is_wal_full: bool
     offload_age_seconds: float
     snapshot_age_seconds: float | None
+    database: DatabaseRow | None
+    """None if the cluster has odradek.object.store.url."""
 
 
 class BudgetRow(NamedTuple):

@@ -82,7 +82,7 @@ class Node:
         self.database = ClusterDatabase(url, Writer(number + 1, NODE_ID, lambda _: None))
         self.failures: list[BaseException] = []
         self.context = ClusterContext(
-            config=ClusterConfig(offload_interval_ms=3_600_000),
+            config=ClusterConfig(store_url=self.store.url, offload_interval_ms=3_600_000),
             writer=self.database.writer,
             database=self.database,
             store=self.store,
@@ -326,7 +326,7 @@ async def test_linked_segments_keep_their_wal_objects_instead_of_copying_them(
     assert [segment.end_offset for segment in owned.remote] == [2, 3, 5]
     assert owned.remote.find(0).pack_key == owned.remote.find(2).pack_key
     assert node.offloader.uploaded_bytes < 1000 and await node.count_wal_rows() == 0
-    assert not plan_merges(list(owned.remote), CACHE, (), ())
+    assert not plan_merges(list(owned.remote), CACHE, (), (), packs.LARGE_SEGMENT_BYTES)
     assert not await node.database.find_shared_segments([owned.id.topic_id], 0, 10)
 
     content, node = read_all(owned.partition.log), await take_over()

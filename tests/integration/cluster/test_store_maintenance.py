@@ -371,7 +371,9 @@ async def test_a_joining_broker_removes_only_abandoned_uploads(take_over: TakeOv
     async def chunks() -> AsyncIterator[bytes]:
         yield b"first"
         connection = node.database.metadata_connection
-        await claim_store(connection, ObjectStore(node.store.url), await ensure_schema(connection, "cluster"))
+        await claim_store(
+            replace(node.context, store=ObjectStore(node.store.url)), await ensure_schema(connection, "cluster")
+        )
         yield b"second"
 
     await node.store.put("packs/running", chunks())

@@ -1,4 +1,4 @@
-"""Runs a cluster of real broker processes on one PostgreSQL database and one object store."""
+"""Runs a cluster of real broker processes on one PostgreSQL database, and optionally a separate object store."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ class Cluster:
         directory: Holds the brokers' directories and a file:// store.
         postgres: The server on which a new database is created.
         properties: The properties of all brokers.
-        s3: The object store, or None for a file:// store.
+        s3: A bucket. By default, the objects are stored in the database.
+        has_file_store: Whether to store the objects in `store_directory`.
         environment: Additional environment variables of all brokers.
     """
 
@@ -54,19 +55,25 @@ class Cluster:
         properties: Mapping[str, str] | None = None,
         *,
         s3: S3Location | None = None,
+        has_file_store: bool = False,
         environment: Mapping[str, str] | None = None,
     ) -> None:
         self.directory = directory
         self.postgres = postgres
         self.database = postgres.create_database()
         self.s3 = s3
-        self.store_directory = directory / "store"
-        self.store_directory.mkdir(parents=True)
+        directory.mkdir(parents=True, exist_ok=True)
+        store_url = s3.url if s3 else ""
+        if has_file_store:
+            self.store_directory = directory / "store"
+            self.store_directory.mkdir()
+            store_url = self.store_directory.as_uri()
+        self._has_file_store = has_file_store
         self.environment = {**(s3.environment if s3 else {}), **(environment or {})}
         self.properties = {
             **DEFAULT_PROPERTIES,
             "odradek.cluster.postgres.url": postgres.url(self.database),
-            "odradek.object.store.url": s3.url if s3 else self.store_directory.as_uri(),
+            **({"odradek.object.store.url": store_url} if store_url else {}),
             **(properties or {}),
         }
         self.brokers: dict[int, BrokerProcess] = {}  # by node id, including stopped ones
@@ -253,12 +260,14 @@ class Cluster:
         """Return the keys of all objects in the store."""
         if self.s3 is not None:
             return self.s3.list_keys()
+        if not self._has_file_store:
+            return {key for [key] in self.query("SELECT key FROM odradek.stored_objects WHERE key IS NOT NULL")}
         paths: Iterable[Path] = self.store_directory.rglob("*")
         return {str(path.relative_to(self.store_directory)) for path in paths if path.is_file()}
 
 
 ClusterFactory = Callable[..., Cluster]
-"""`make(properties, size=3, start=True, postgres=..., s3=..., environment=...)`"""
+"""`make(properties, size=3, start=True, postgres=..., s3=..., has_file_store=..., environment=...)`"""
 
 
 @contextmanager

@@ -31,6 +31,7 @@ def fake_cluster_monitor(node_id: int = 1) -> Any:
         "host": _Idle(count_by_state=lambda: {"serving": 1}, find_offline=dict),
         "health": _Idle(check_writes=lambda: {"postgres": None}, list_offline=list),
         "clock": _Idle(),
+        "database_usage": _Idle(latest=_Idle(), limit_error=None),
         **{name: _Idle() for name in ("offloader", "hydrator", "compaction_uploader", "leadership")},
     }
     return ClusterMonitor(peer_offsets=peer_offsets, **components)

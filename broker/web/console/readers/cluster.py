@@ -6,7 +6,7 @@ from collections import Counter
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.slicing import sliced
-from odradek.broker.web.console.model import BrokerRow, ClusterSummary
+from odradek.broker.web.console.model import BrokerRow, ClusterSummary, DatabaseRow
 from odradek.broker.web.server import HttpUser
 
 
@@ -37,4 +37,5 @@ async def read_cluster(components: MonitoredComponents, user: HttpUser) -> Clust
         is_wal_full=cluster.wal.capacity.is_full,
         offload_age_seconds=cluster.offloader.age_s,
         snapshot_age_seconds=cluster.store_maintenance.snapshotter.age_s,
+        database=None if (usage := cluster.database_usage.latest) is None else DatabaseRow(**usage._asdict()),
     )

@@ -1,15 +1,22 @@
-"""The contract of ObjectStore, on a directory and on a real S3 server."""
+"""The contract of ObjectStore, on a directory, a real S3 server and a cluster's database."""
 
 import asyncio
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from odradek.broker.cluster.context import create_store
+from odradek.broker.cluster.database import ClusterDatabase
+from odradek.broker.cluster.schema import ensure_schema
+from odradek.broker.cluster.writer import Writer
 from odradek.broker.remote.backend import StoreRejected
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import MAX_LARGE_UPLOADS, SMALL_UPLOAD_BYTES, ObjectStore
+from odradek.config.views import ClusterConfig
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
 from odradek.storage.remote.layout import CLUSTER_KEY
 from odradek.storage.remote.metadata import ObjectRange
@@ -18,18 +25,31 @@ from tests.support.services.seaweedfs import use_environment
 MIB = 1 << 20
 
 
-@pytest.fixture(params=["file", pytest.param("s3", marks=pytest.mark.external)])
-def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+OpenStore = Callable[..., ObjectStore]
+"""Returns another client of the same store. Takes the arguments of ObjectStore after the URL."""
+
+
+@pytest.fixture(params=["file", *(pytest.param(kind, marks=pytest.mark.external) for kind in ("s3", "database"))])
+async def open_store(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[OpenStore]:
     if request.param == "file":
-        return (tmp_path / "cold data" / "prefix").as_uri()
-    location = request.getfixturevalue("s3_location")
-    use_environment(monkeypatch, location.environment)
-    return location.url
+        yield partial(ObjectStore, (tmp_path / "cold data" / "prefix").as_uri())
+    elif request.param == "s3":
+        location = request.getfixturevalue("s3_location")
+        use_environment(monkeypatch, location.environment)
+        yield partial(ObjectStore, location.url)
+    else:
+        postgres = request.getfixturevalue("postgres")
+        url = postgres.url(postgres.create_database())
+        with closing(ClusterDatabase(url, Writer(1, 1, lambda _: None))) as database:
+            await ensure_schema(database.metadata_connection, "cluster")
+            yield partial(create_store, ClusterConfig(), database)
 
 
 @pytest.fixture
-async def store(url: str) -> AsyncIterator[ObjectStore]:
-    store = ObjectStore(url)
+async def store(open_store: OpenStore) -> AsyncIterator[ObjectStore]:
+    store = open_store()
     await store.claim("cluster")
     yield store
     await store.close()
@@ -54,6 +74,17 @@ async def test_streamed_object_is_read_back(store: ObjectStore, sizes: list[int]
     assert await list_sizes(store) == {"topic/0/a.log": sum(sizes)}
 
 
+async def test_ranges_may_span_the_chunks_of_an_upload(store: ObjectStore):
+    rng = random.Random(1)
+    chunks = [rng.randbytes(size) for size in (MIB, 1, 3 * MIB + 7, MIB - 1)]
+    await store.put("a", stream(*chunks))
+    content = b"".join(chunks)
+    positions = [0, MIB - 1, MIB, MIB + 1, len(content) - 1, *(rng.randrange(len(content)) for _ in range(5))]
+    for position in positions:
+        for size in (1, 2, MIB, MIB + 1, 3 * MIB):
+            assert await store.get_partial_range(ObjectRange("a", position, size)) == content[position:][:size]
+
+
 async def test_put_replaces_an_object_only_if_it_completes(store: ObjectStore):
     await store.put("a", b"first")
     await store.put("a", b"second")
@@ -74,9 +105,9 @@ async def test_reads_return_exactly_the_requested_bytes(store: ObjectStore):
         await store.get("a", max_bytes=9)
 
 
-async def test_missing_object_is_not_a_store_error(url: str):
+async def test_missing_object_is_not_a_store_error(open_store: OpenStore):
     stats = RemoteStats()
-    store = ObjectStore(url, stats)
+    store = open_store(stats)
     await store.claim("cluster")
     with pytest.raises(RemoteObjectMissing, match="topic/a"):
         await store.get("topic/a")
@@ -95,10 +126,10 @@ async def test_listing_matches_whole_path_components_and_deletion_ignores_missin
     assert (await list_sizes(store)).keys() == {"t/0/b", "t/topic.json", "t2/0/a"}
 
 
-async def test_only_the_owner_of_a_prefix_can_change_it(store: ObjectStore, url: str):
+async def test_only_the_owner_of_a_prefix_can_change_it(store: ObjectStore, open_store: OpenStore):
     await store.put("a", b"x")
     stats = RemoteStats()
-    other = ObjectStore(url, stats)
+    other = open_store(stats)
     for _ in ("before the claim", "after it has failed"):
         with pytest.raises(RemoteStorageError):
             await other.put("a", b"y")
@@ -113,25 +144,25 @@ async def test_only_the_owner_of_a_prefix_can_change_it(store: ObjectStore, url:
     assert stats.store_error is None
 
 
-async def test_one_of_several_clusters_gets_a_new_prefix(url: str):
-    claims = (ObjectStore(url).claim(f"cluster-{number}") for number in range(5))
+async def test_one_of_several_clusters_gets_a_new_prefix(open_store: OpenStore):
+    claims = (open_store().claim(f"cluster-{number}") for number in range(5))
     results = await asyncio.gather(*claims, return_exceptions=True)
     assert results.count(None) == 1
-    assert await ObjectStore(url).get_owner() == f"cluster-{results.index(None)}"
+    assert await open_store().get_owner() == f"cluster-{results.index(None)}"
 
 
-async def test_prefix_that_should_hold_segments_is_not_created(url: str):
-    store = ObjectStore(url, has_remote_segments=lambda: True)
+async def test_prefix_that_should_hold_segments_is_not_created(open_store: OpenStore):
+    store = open_store(has_remote_segments=lambda: True)
     with pytest.raises(RemoteStorageError, match=CLUSTER_KEY) as raised:
         await store.claim("cluster")
     assert not isinstance(raised.value, (StoreRejected, RemoteObjectMissing))
     assert await store.get_owner() is None
 
 
-async def test_damaged_owner_document_is_not_replaced(store: ObjectStore, url: str):
+async def test_damaged_owner_document_is_not_replaced(store: ObjectStore, open_store: OpenStore):
     await store.put(CLUSTER_KEY, b"{}")
     with pytest.raises(StoreRejected):
-        await ObjectStore(url).claim("cluster")
+        await open_store().claim("cluster")
     assert await store.get(CLUSTER_KEY) == b"{}"
 
 

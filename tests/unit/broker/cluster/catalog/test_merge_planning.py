@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from odradek.broker.cluster.catalog.merge import MAX_BATCH_BYTES, plan_merges
+from odradek.broker.cluster.catalog.packs import LARGE_SEGMENT_BYTES
 from odradek.config.views import LogConfig
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment
 from tests.support.sim.logs import NOW, remote_segment
@@ -24,7 +25,7 @@ def simulate(config: LogConfig, count: int, size: Callable[[], int], step_ms: in
     remote, rewritten_bytes = RemoteLog(), 0
     for offset in range(count):
         remote.replace((), [new_segment(offset, size(), NOW + offset * step_ms)])
-        for merge in plan_merges(list(remote), config, (), ()):
+        for merge in plan_merges(list(remote), config, (), (), LARGE_SEGMENT_BYTES):
             assert merge.size <= MAX_BATCH_BYTES
             output = merge.inputs[-1]._replace(base_offset=merge.inputs[0].base_offset, size=merge.size)
             remote.replace(merge.inputs, [output])
@@ -49,15 +50,17 @@ def test_merging_keeps_retention_fine_grained() -> None:
 
 def test_gaps_and_imported_segments_are_not_merged() -> None:
     segments = [new_segment(offset, 100) for offset in range(17)]
-    assert len(plan_merges(segments, LogConfig(), (), ())) == 1
-    assert not plan_merges(segments[:8] + segments[9:], LogConfig(), (), ())
-    assert not plan_merges([*segments[:8], segments[8]._replace(pack_key=None), *segments[9:]], LogConfig(), (), ())
+    assert len(plan_merges(segments, LogConfig(), (), (), LARGE_SEGMENT_BYTES)) == 1
+    assert not plan_merges(segments[:8] + segments[9:], LogConfig(), (), (), LARGE_SEGMENT_BYTES)
+    assert not plan_merges(
+        [*segments[:8], segments[8]._replace(pack_key=None), *segments[9:]], LogConfig(), (), (), LARGE_SEGMENT_BYTES
+    )
 
 
 def test_repeated_merges_stay_within_a_twentieth_of_strict_retention() -> None:
     config = LogConfig(retention_strict=True, retention_ms=800_000)
     remote, _ = simulate(config, 200, lambda: 100, step_ms=1000)
-    merges = plan_merges(remote, config, {segment.segment_id for segment in remote}, ())
+    merges = plan_merges(remote, config, {segment.segment_id for segment in remote}, (), LARGE_SEGMENT_BYTES)
     assert 16 <= max(merge.inputs[-1].end_offset - merge.inputs[0].base_offset for merge in merges) <= 40
     remote, _ = simulate(LogConfig(retention_strict=True, retention_bytes=20 * MIB), 20, lambda: 400_000)
     assert 400_000 < max(segment.size for segment in remote) <= MIB

@@ -1,0 +1,106 @@
+"""The size of an object store in the database, its limit, and what PostgreSQL reports about its own backup."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from odradek.broker.cluster.connection import DatabaseConnection
+from odradek.broker.cluster.errors import ClusterError
+from odradek.broker.runtime.timeouts import loop_time_s
+
+logger: Final = logging.getLogger(__name__)
+
+MAX_BYTES_KEY: Final = "odradek.cluster.postgres.max.bytes"
+MEASUREMENT_INTERVAL_S: Final = 5.0
+SAMPLE_INTERVAL_S: Final = 60.0
+MAX_SAMPLES: Final = 24 * 60
+
+_SIZES: Final = """
+    SELECT (SELECT coalesce(sum(size), 0) FROM odradek.stored_objects)::bigint,
+        (SELECT sum(pg_total_relation_size(oid)) FROM pg_class
+         WHERE relnamespace = 'odradek'::regnamespace AND relkind = 'r')::bigint
+"""
+_ARCHIVER: Final = """
+    SELECT CASE WHEN current_setting('archive_mode') = 'off' THEN 'off'
+            WHEN last_failed_time > coalesce(last_archived_time, '-infinity') THEN 'failing' ELSE 'on' END,
+        extract(epoch FROM now() - last_archived_time)::float8
+    FROM pg_stat_archiver
+"""
+
+
+class DatabaseUsage(NamedTuple):
+    """One measurement.
+
+    Attributes:
+        stored_bytes: The size of all objects. It excludes the WAL, and falls as soon as objects are deleted.
+        table_bytes: The size of the files of all tables, including the space that PostgreSQL will reuse.
+        max_bytes: The limit of `stored_bytes`, or None.
+        growth_bytes: The change of `stored_bytes` during the last `growth_seconds`, which are at most a day.
+        archiving: The state of PostgreSQL's WAL archiving: `on`, `off` or `failing`. None if the server withholds it.
+        archive_age_seconds: The time since PostgreSQL last archived a WAL file, or None.
+    """
+
+    stored_bytes: int
+    table_bytes: int
+    max_bytes: int | None
+    growth_bytes: int
+    growth_seconds: float
+    archiving: str | None
+    archive_age_seconds: float | None
+
+
+class DatabaseUsageMonitor:
+    """Measures the store periodically. Every broker does so, and applies the limit by itself.
+
+    Args:
+        get_max_bytes: Returns the current value of MAX_BYTES_KEY.
+
+    Attributes:
+        latest: None before the first measurement, and in a cluster with another store.
+        limit_error: Why producers must be rejected, or None.
+    """
+
+    def __init__(self, connection: DatabaseConnection, get_max_bytes: Callable[[], int]) -> None:
+        self._connection = connection
+        self._get_max_bytes = get_max_bytes
+        self._samples: deque[tuple[float, int]] = deque(maxlen=MAX_SAMPLES)
+        self.latest: DatabaseUsage | None = None
+        self.limit_error: str | None = None
+
+    async def run(self) -> None:
+        """Repeat `measure` until cancelled."""
+        while True:
+            await asyncio.sleep(MEASUREMENT_INTERVAL_S)
+            await self.measure()
+
+    async def measure(self) -> None:
+        """Update the attributes. Waits while the database is unavailable."""
+        [[stored_bytes, table_bytes]] = await self._connection.fetch(_SIZES)
+        archiving = archive_age_seconds = None
+        with suppress(ClusterError):  # a managed service may withhold this view
+            [[archiving, archive_age_seconds]] = await self._connection.fetch(_ARCHIVER)
+        now_s, max_bytes = loop_time_s(), self._get_max_bytes()
+        if not self._samples or now_s - self._samples[-1][0] >= SAMPLE_INTERVAL_S:
+            self._samples.append((now_s, stored_bytes))
+        first_s, first_bytes = self._samples[0]
+        self.latest = DatabaseUsage(
+            stored_bytes=stored_bytes,
+            table_bytes=table_bytes,
+            max_bytes=None if max_bytes < 0 else max_bytes,
+            growth_bytes=stored_bytes - first_bytes,
+            growth_seconds=now_s - first_s,
+            archiving=archiving,
+            archive_age_seconds=archive_age_seconds,
+        )
+        if 0 <= max_bytes <= stored_bytes:
+            if self.limit_error is None:
+                logger.warning("size limit reached, rejecting producers bytes=%d limit=%d", stored_bytes, max_bytes)
+            self.limit_error = f"The database has reached {MAX_BYTES_KEY}; reduce retention, or raise that limit."
+        elif self.limit_error is not None:
+            self.limit_error = None
+            logger.info("below the size limit, accepting producers bytes=%d limit=%d", stored_bytes, max_bytes)
