@@ -335,16 +335,18 @@ def build_batch() -> bytes:
 
 @contextlib.contextmanager
 def start_load(
-    bench: Bench, topics: Mapping[str, BrokerProcess], partitions: int
+    bench: Bench, topics: Mapping[str, BrokerProcess], partitions: int, batch: bytes = b""
 ) -> Iterator[Callable[[float], tuple[float, float]]]:
     """Yield a function that saturates the topics' leaders for some seconds, and returns the MB and the actual time.
 
     The generator replays prepared batches with idempotence, which leaves the CPU time to the servers.
+    A `batch` must have BATCH_RECORDS records.
     """
+    batch = batch or build_batch()
     with contextlib.ExitStack() as stack:
         inputs = stack.enter_context(bench.create_directory())
         for partition in range(partitions):
-            (inputs / str(partition)).write_bytes(build_batch())
+            (inputs / str(partition)).write_bytes(batch)
         connections = LOAD_CONNECTIONS * LOAD_PARTITIONS // partitions
         flags = {"input": inputs, "clients": connections, "batches_per_request": partitions}
         producers = [
@@ -356,7 +358,7 @@ def start_load(
 
         def run(seconds: float) -> tuple[float, float]:
             reports = list(pool.map(lambda producer: producer.call(seconds), producers))
-            size = sum(report["records"] for report in reports) / BATCH_RECORDS * len(build_batch())
+            size = sum(report["records"] for report in reports) / BATCH_RECORDS * len(batch)
             return size / 1e6, max(report["seconds"] for report in reports)
 
         run(0)  # waits for the producer ids

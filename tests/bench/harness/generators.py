@@ -35,17 +35,19 @@ class Generator:
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.write(f"{argument}\n".encode() if isinstance(argument, str) else b"%f\n" % argument)
 
-    def call(self, argument: float | str, on_poll: Callable[[], None] = lambda: None) -> dict[str, Any]:
+    def call(
+        self, argument: float | str, on_poll: Callable[[], None] = lambda: None, timeout_s: float = TIMEOUT_S
+    ) -> dict[str, Any]:
         """Run one phase and return its report, calling `on_poll` periodically. Raise if the generator fails."""
         self.begin(argument)
-        for _ in range(int(TIMEOUT_S / _POLL_INTERVAL_S)):
+        for _ in range(int(timeout_s / _POLL_INTERVAL_S)):
             if select.select([self._process.stdout], [], [], _POLL_INTERVAL_S)[0]:
                 if line := self._process.stdout.readline():
                     return json.loads(line)
                 self._errors.seek(0)
                 raise RuntimeError(f"load generator failed: {self._errors.read().decode().strip()}")
             on_poll()
-        raise TimeoutError(f"load generator did not respond within {TIMEOUT_S} s")
+        raise TimeoutError(f"load generator did not respond within {timeout_s} s")
 
 
 @contextlib.contextmanager
