@@ -76,6 +76,7 @@ def install_command(python: str, extras: str) -> str:
     [
         (f"serve {TLS}", "security"),
         (f"serve {TLS} {CLUSTER}s3://bucket", "cluster,security,tiered"),
+        (f"serve {CLUSTER}", "cluster"),
         ("serve --override odradek.http.ssl.enable=true", "security"),
         (f"serve {TIERED}gs://bucket", "tiered"),
         (f"serve {OAUTH}", "security"),

@@ -9,6 +9,7 @@ from tests.support.brokers.process import BrokerFactory
 from tests.support.brokers.tiered import tiered_properties
 from tests.support.clients.raw_client import RawClient
 from tests.support.formats import batches
+from tests.support.services.postgres import Postgres
 
 TIERING_MODULES = re.compile(
     r"^import '(obstore|odradek\.broker\.(?:remote|server\.remote|monitoring\.[a-z.]*remote|background\.tiering))", re.M
@@ -29,3 +30,16 @@ def test_tiering_modules_are_imported_only_if_enabled(broker_factory: BrokerFact
     assert broker.http_get("/healthz").strip() == "ok"
     assert broker.stop() == 0
     assert bool(TIERING_MODULES.findall(broker.log_text())) == is_enabled
+
+
+@pytest.mark.external
+def test_cluster_without_a_store_url_does_not_import_obstore(broker_factory: BrokerFactory, postgres: Postgres):
+    properties = {"odradek.cluster.postgres.url": postgres.url(postgres.create_database())}
+    broker = broker_factory(properties, environment={"PYTHONVERBOSE": "1"})
+    with broker.connect() as client:
+        client.create_topic("t")
+        client.append("t", batches.from_values("a"))
+    assert "odradek_cluster_postgres_stored_bytes" in broker.http_get("/metrics")
+    assert broker.stop() == 0  # offloads the record
+    modules = TIERING_MODULES.findall(broker.log_text())
+    assert modules and "obstore" not in modules
