@@ -168,6 +168,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
             "broker.id",
             "config.providers",
             "log.dirs",
+            "odradek.cluster.postgres.max.bytes",
             "odradek.object.store.url",
             "odradek.release.version",
             "process.roles",

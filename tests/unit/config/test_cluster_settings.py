@@ -15,7 +15,7 @@ CLUSTER = ["odradek.cluster.postgres.url=postgresql://u:secret@db/d", "odradek.o
 @pytest.mark.parametrize(
     ("setting", "text"),
     [
-        ("odradek.object.store.url=", "requires odradek.object.store.url"),
+        ("odradek.object.store.url=bucket", "odradek.object.store.url"),
         ("odradek.cluster.postgres.url=jdbc:postgresql://db/d?password=secret", "must be postgresql://"),
         ("odradek.cluster.postgres.url=postgresql://u:p@secret@db/d", "percent-encoded"),
         ("odradek.cluster.postgres.url=postgresql://u:1/secret@db/d", "percent-encoded"),
@@ -26,6 +26,20 @@ def test_invalid_settings_are_rejected_without_the_password(setting: str, text: 
     with pytest.raises(InvalidConfig, match=text) as raised:
         load_config(None, {}, [*CLUSTER, setting])
     assert "secret" not in str(raised.value)
+
+
+def test_store_in_the_database_has_no_snapshots_and_a_short_deletion_delay() -> None:
+    delay, interval = "odradek.cluster.object.deletion.delay.ms", "odradek.cluster.snapshot.interval.ms"
+    resolver, warnings = load_config(None, {}, CLUSTER[:1])
+    assert (resolver.get(delay), resolver.get(interval), list(warnings)) == (60_000, 0, [])
+    resolver, warnings = load_config(None, {}, [CLUSTER[0], f"{delay}=5", f"{interval}=5"])
+    assert (resolver.get(delay), resolver.get(interval)) == (5, 0)
+    assert [warning.split()[0] for warning in warnings] == [interval]
+
+
+def test_size_limit_is_ignored_with_a_bucket() -> None:
+    [warning] = load_config(None, {}, [*CLUSTER, "odradek.cluster.postgres.max.bytes=1"]).warnings
+    assert warning.startswith("odradek.cluster.postgres.max.bytes")
 
 
 def test_settings_of_a_kafka_cluster_are_accepted() -> None:
