@@ -75,8 +75,9 @@ def start_broker(node_id: int, options: argparse.Namespace, password: str, argum
         "odradek.http.listener": f"{HOST}:{options.http_ports[node_id - 1]}",
         "log.dirs": options.directory / f"broker-{node_id}",
         "odradek.cluster.postgres.url": f"postgresql://odradek@{HOST}:{options.postgres_port}/postgres",
-        "odradek.object.store.url": (options.directory / "store").as_uri(),
     }
+    if (store := options.directory / "store").is_dir():  # created by version 0.4.0
+        properties["odradek.object.store.url"] = store.as_uri()
     if options.schema_registry:
         properties["odradek.schema.registry.listener"] = f"{HOST}:{options.schema_registry_ports[node_id - 1]}"
     overrides = [word for name, value in properties.items() for word in ("--override", f"{name}={value}")]
@@ -99,7 +100,7 @@ def run(options: argparse.Namespace, arguments: list[str]) -> None:
     signals: list[int] = []
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signum, lambda number, _: signals.append(number))
-    (options.directory / "store").mkdir(parents=True, exist_ok=True)
+    options.directory.mkdir(parents=True, exist_ok=True)
     postgres = PostgresServer(directory=options.directory / "postgres", port=options.postgres_port)
     with closing(postgres), postgres.log_path.open("a+", errors="replace") as postgres_log:
         log("cluster", f"starting PostgreSQL in {postgres.directory}")

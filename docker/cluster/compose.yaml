@@ -1,24 +1,16 @@
-# Three brokers on localhost:9092, :9093 and :9094, with PostgreSQL and SeaweedFS, an S3 server.
+# Three brokers on localhost:9092, :9093 and :9094, which keep all data in PostgreSQL.
 #
 #   docker compose --file docker/cluster/compose.yaml up --detach --wait
 #
-# For trying out cluster mode: the credentials are public, PostgreSQL has no standby, and this SeaweedFS neither
-# replicates nor syncs its data. Other containers in this Compose project connect to broker-1:19092 and so on.
-# See docs/how-to/cluster.md.
+# For trying out cluster mode: the password is public, and PostgreSQL has no standby.
+# Other containers in this Compose project connect to broker-1:19092 and so on. See docs/how-to/cluster.md.
 name: odradek-cluster
 
-x-credentials: &credentials
-  AWS_ACCESS_KEY_ID: odradek
-  AWS_SECRET_ACCESS_KEY: example-secret-key
-
 x-environment: &environment
-  <<: *credentials
-  AWS_ENDPOINT_URL: http://seaweedfs:8333
   PGPASSWORD: example-password
   # Anyone who can reach the console may read records and delete topics, as on the Kafka port.
   KAFKA_ODRADEK_HTTP_DATA_ACCESS: open
   KAFKA_ODRADEK_CLUSTER_POSTGRES_URL: postgresql://odradek@postgres:5432/odradek
-  KAFKA_ODRADEK_OBJECT_STORE_URL: s3://odradek/cluster
   KAFKA_LISTENERS: HOST://:9092,PLAINTEXT://:19092,CONTROLLER://:9093
   KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: HOST:PLAINTEXT,PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT
   KAFKA_INTER_BROKER_LISTENER_NAME: PLAINTEXT
@@ -31,8 +23,6 @@ x-broker: &broker
   depends_on:
     postgres:
       condition: service_healthy
-    create-bucket:
-      condition: service_completed_successfully
   healthcheck:
     test: ["CMD", "/etc/kafka/docker/healthcheck"]
     interval: 2s
@@ -87,32 +77,5 @@ services:
       retries: 30
     restart: unless-stopped
 
-  seaweedfs:
-    image: chrislusf/seaweedfs:4.18
-    command:
-      - server
-      - -s3
-      - -dir=/data
-      - -ip=seaweedfs
-      - -master.peers=none
-      - -master.volumePreallocate=false
-    environment: *credentials
-    volumes:
-      - objects:/data
-    healthcheck:
-      test: ["CMD", "wget", "-q", "-O", "/dev/null", "http://seaweedfs:8333/healthz"]
-      interval: 2s
-      timeout: 3s
-      retries: 30
-    restart: unless-stopped
-
-  create-bucket:
-    image: chrislusf/seaweedfs:4.18
-    entrypoint: ["sh", "-c", "echo 's3.bucket.create -name odradek' | weed shell -master=seaweedfs:9333"]
-    depends_on:
-      seaweedfs:
-        condition: service_healthy
-
 volumes:
   database:
-  objects:

@@ -1,4 +1,4 @@
-"""An embedded cluster for tests of failovers: broker processes that share a PostgreSQL database and a directory."""
+"""An embedded cluster for tests of failovers: broker processes that share a PostgreSQL database."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from odradek.testing.base import (
     LISTENER_KEYS,
     LOG_DIR_KEYS,
     REGISTRY_LISTENER_KEY,
-    STORE_URL_KEY,
     AsyncKafka,
     EmbeddedKafka,
     Node,
@@ -268,10 +267,9 @@ class EmbeddedCluster(EmbeddedKafka):
         resources.callback(self._release)
         after_brokers = resources.enter_context(ExitStack())
         # The brokers import their modules while PostgreSQL starts.
-        (store := directory / "store").mkdir()
         for node_id in range(1, self._size + 1):
             name = f"broker-{node_id}"
-            own = {"node.id": str(node_id), "log.dirs": str(directory / name), STORE_URL_KEY: store.as_uri()}
+            own = {"node.id": str(node_id), "log.dirs": str(directory / name)}
             properties = self._build_properties({**CLUSTER_DEFAULTS, **own}, has_peers=True)
             log_path = directory / f"{name}.log"
             self._nodes.append(node := Node(f"broker {node_id}", ProcessRunner(log_path), properties, log_path))

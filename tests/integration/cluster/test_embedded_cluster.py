@@ -158,6 +158,14 @@ def test_secure_cluster_with_a_registry_survives_a_total_outage():
         assert cluster.read_values("t") == [0, 1]
 
 
+def test_store_url_in_the_config_is_used(tmp_path: Path, postgres: Postgres):
+    config = {"odradek.object.store.url": tmp_path.as_uri()}
+    with EmbeddedCluster(config, size=1, topics=["t"], postgres_url=postgres.url()) as cluster:
+        records = cluster.produce("t", Record("1"))
+        cluster.restart_broker(1)
+        assert cluster.read("t") == records and (tmp_path / "packs").exists()
+
+
 def find_processes(directory: Path) -> list[str]:
     """Return the processes that were started with a TMPDIR. PostgreSQL hides its environment, but works there."""
     found = []

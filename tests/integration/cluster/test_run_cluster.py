@@ -53,8 +53,12 @@ def run_cluster(directory: Path, ports: list[str]) -> Iterator[str]:
 
 @pytest.mark.external
 @pytest.mark.timeout(400)
-def test_records_survive_a_rerun(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_store_directory", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_records_survive_a_rerun(tmp_path: Path, has_store_directory: bool) -> None:
     find_program("initdb")
+    store = tmp_path / "data-cluster" / "store"
+    if has_store_directory:
+        store.mkdir(parents=True)
     ports = [str(free_port()) for _ in range(10)]
     with run_cluster(tmp_path, ports) as bootstrap:
         cli.run("topics", "--create", "--topic", "t", "--replication-factor", "3", bootstrap=bootstrap)
@@ -65,3 +69,4 @@ def test_records_survive_a_rerun(tmp_path: Path) -> None:
     with run_cluster(tmp_path, ports) as bootstrap:
         arguments = ("--topic", "t", "--partition", "0", "--offset", "earliest", "--max-messages", "1")
         assert cli.run("consume", *arguments, bootstrap=bootstrap) == "kept\n"
+    assert (store / "cluster.json").exists() == has_store_directory

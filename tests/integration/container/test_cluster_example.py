@@ -14,14 +14,7 @@ from tests.support.services.postgres import Postgres
 SERVICES = read(DOCKER / "cluster" / "compose.yaml")["services"]
 
 
-def test_example_uses_the_object_store_of_the_tiered_storage_example() -> None:
-    tiered = read(DOCKER / "tiered" / "compose.yaml")["services"]
-    for name in ("seaweedfs", "create-bucket"):
-        assert SERVICES[name] == tiered[name]
-
-
 def test_cluster_compose_example(tmp_path: Path, postgres: Postgres) -> None:
-    (store := tmp_path / "store").mkdir()
     url = postgres.url(postgres.create_database())
     brokers = {node_id: EntryPointBroker(tmp_path / f"broker-{node_id}") for node_id in (1, 2, 3)}
     with ExitStack() as stack:
@@ -35,7 +28,6 @@ def test_cluster_compose_example(tmp_path: Path, postgres: Postgres) -> None:
                 ":19092": f":{free_port()}",
                 "://:": "://127.0.0.1:",
                 "postgresql://odradek@postgres:5432/odradek": url,
-                "s3://odradek/cluster": store.as_uri(),
             }.items():
                 assert old in text
                 text = text.replace(old, new)
