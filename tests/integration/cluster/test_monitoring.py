@@ -134,6 +134,8 @@ def test_every_dashboard_panel_has_data(cluster: Cluster, tmp_path: Path) -> Non
     prometheus = Prometheus(tmp_path, [], {"odradek": f"{cluster[1].host}:{cluster[1].http_port}"})
     variables = {"__rate_interval": "60s", "instance": ".+"}
     queries = [query.expression for query in grafana.panel_queries() if query.dashboard == "odradek-cluster"]
+    absent = "postgres_stored_bytes" if "odradek.object.store.url" in cluster.properties else "snapshot_age"
+    queries = [query for query in queries if absent not in query]
     assert queries
 
     def has_data() -> bool:

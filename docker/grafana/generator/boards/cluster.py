@@ -92,6 +92,12 @@ _PARTITIONS = (
 )
 
 _STORE = (
+    time_series(
+        "Stored in PostgreSQL",
+        "The size of the objects in the database. Empty for a cluster with a bucket.",
+        (f"max({series(f'{PREFIX}_postgres_stored_bytes')})", "stored"),
+        unit="bytes",
+    ),
     _rate_by("operation", "Transfers", "Bytes uploaded, or downloaded for hydration.", "store_bytes", "Bps"),
     _rate_by("operation", "Failures", "Failed attempts to use the object store.", "store_failures"),
     time_series(
