@@ -11,7 +11,7 @@ import pytest
 from odradek.testing.certificates import CertificateAuthority
 from tests.support.checkers.guides import Terminal, code_blocks
 from tests.support.clients.raw_client import eventually
-from tests.support.services.postgres import Postgres
+from tests.support.services.postgres import Postgres, find_program
 
 pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brokers")]
 
@@ -135,13 +135,13 @@ def test_guides_that_change_configs(terminal: Terminal):
 
 def test_check_of_a_cluster(terminal: Terminal, postgres: Postgres):
     database = postgres.url(postgres.create_database())
-    cluster = f"odradek.cluster.postgres.url={database}\nodradek.object.store.url=file:///var/lib/store\n"
-    terminal.save("server.properties", cluster)
+    terminal.save("server.properties", f"odradek.cluster.postgres.url={database}\n")
     with terminal.serving(SERVE):
         terminal.run(PRODUCE_ORDERS)
         terminal.follow("how-to/cluster", "Check a cluster")
         report = terminal.run("odradek status --url http://127.0.0.1:9404", status=1)
-        assert "as durable as PostgreSQL" in report and "cluster snapshot" in report
+        assert "as durable as PostgreSQL" in report and "PostgreSQL's own backup" in report
+        terminal.follow("reference/cluster", "Database size")
 
 
 def test_limits(terminal: Terminal):
@@ -250,26 +250,41 @@ def test_tiered_storage_and_restore(terminal: Terminal, tmp_path: Path):
 
 
 def test_cluster_migration_and_backup(terminal: Terminal, postgres: Postgres):
-    database, new_database = (postgres.url(postgres.create_database()) for _ in range(2))
+    """Moves the same records through a cluster, its dump, an export, a cluster with a bucket, and its snapshot."""
+    first, from_dump, with_bucket, from_snapshot = (postgres.url(postgres.create_database()) for _ in range(4))
     store = "file:///var/lib/store"
-    cluster = f"log.dirs=cache\nodradek.cluster.postgres.url={database}\nodradek.object.store.url={store}\n"
-    cluster += "odradek.log.dir.auto.format=false\n"  # as in an installation; it does not apply to a cache
-    import_node, export, activate = (
-        code.replace("postgresql://odradek@db.example.com/odradek", database).replace("s3://bucket/prefix", store)
-        for code in code_blocks("how-to/cluster-migration")
-    )
-    terminal.save("cluster.properties", cluster)
+    import_node, export, move_to_bucket, activate = code_blocks("how-to/cluster-migration")
+    dump, restore, *_ = code_blocks("how-to/cluster-backup")
+
+    def run(code: str, database: str) -> None:
+        code = re.sub(r"postgresql://\S+", database, code).replace("s3://bucket/prefix", store)
+        terminal.run(f"PATH={Path(find_program('pg_dump')).parent}:$PATH", code)
+
+    def configure(database: str, store_url: str = "", name: str = "server.properties") -> None:
+        cache = "log.dirs=cache\nodradek.log.dir.auto.format=false\n"  # as in an installation; a cache is exempt
+        terminal.save(name, cache, f"odradek.cluster.postgres.url={database}\nodradek.object.store.url={store_url}\n")
+
     terminal.save("server.properties", "log.dirs=original\n")
     with terminal.serving(SERVE):
         terminal.run(PRODUCE_ORDERS)
-    terminal.run(import_node)
-    with terminal.serving("odradek serve cluster.properties"):
-        eventually(lambda: "Z " in terminal.run("odradek cluster snapshots cluster.properties"), timeout_s=120)
+    run(import_node, first)
+    configure(first)
+    with terminal.serving(SERVE):
+        run(dump, first)
+    configure(from_dump)
+    run(restore, from_dump)
 
     terminal.save("server.properties", "log.dirs=exported\n")
-    terminal.run(export, "odradek verify exported", "test -d exported/orders-0", activate)
+    run(export, from_dump)
+    configure(from_dump, name="cluster.properties")
+    terminal.run("odradek verify exported", "test -d exported/orders-0", activate)
+    run(move_to_bucket, with_bucket)
+    configure(with_bucket, store)
+    with terminal.serving(SERVE):
+        eventually(lambda: "Z " in terminal.follow("how-to/cluster-backup", "Back up a cluster with"), timeout_s=120)
+        assert "cluster snapshot" in terminal.run("odradek status --url http://127.0.0.1:9404", status=1)
 
-    terminal.save("server.properties", cluster.replace(database, new_database))
-    terminal.follow("how-to/cluster-backup", "Recover from a lost database", "Continue from a database dump")
+    configure(from_snapshot, store)
+    terminal.follow("how-to/cluster-backup", "Restore a snapshot")
     with terminal.serving(SERVE):
         assert terminal.run("odradek consume --topic orders --from-beginning --max-messages 50").endswith("\n50\n")
