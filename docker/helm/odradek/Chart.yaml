@@ -1,6 +1,6 @@
 apiVersion: v2
 name: odradek
-description: A Kafka-compatible broker, as a single node or as a cluster on PostgreSQL and an object store
+description: A Kafka-compatible broker, as a single node or as a cluster on PostgreSQL
 type: application
 version: 0.4.0
 appVersion: 0.4.0

@@ -37,10 +37,15 @@ persistence:
   storageClass: ""
 
 cluster:
-  # A Secret whose keys become environment variables. It must have KAFKA_ODRADEK_CLUSTER_POSTGRES_URL, and can have
-  # the credentials of the object store, such as AWS_ACCESS_KEY_ID.
+  # A Secret and its key with the URL of the database. CloudNativePG writes one named CLUSTER-app.
+  postgresUrlSecret:
+    name: ""
+    key: uri
+  # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID for a bucket. Without
+  # postgresUrlSecret.name, it must have KAFKA_ODRADEK_CLUSTER_POSTGRES_URL.
   existingSecret: ""
-  # Such as s3://bucket/prefix.
+  # A bucket for large volumes, such as s3://bucket/prefix. Without it, the records are stored in PostgreSQL.
+  # An existing cluster cannot add or remove it.
   objectStoreUrl: ""
   cache:
     size: 20Gi

@@ -46,8 +46,8 @@ INVALID_VALUES = [
     ("", r"config.sasl\.enabled\.mechanisms=PLAIN", "sasl.enabled=true"),
     ("", r"config.log\.retention\.ms=9223372036854775807", "log.retention.ms"),
     ("cluster", "mode=single,replicas=1", "mode=cluster"),
-    ("cluster", "cluster.existingSecret=", "cluster.existingSecret"),
-    ("cluster", "cluster.objectStoreUrl=", "cluster.objectStoreUrl"),
+    ("cluster", "cluster.postgresUrlSecret.name=", "cluster.postgresUrlSecret.name"),
+    ("", "cluster.objectStoreUrl=s3://bucket", "mode=cluster"),
     ("cluster", "cluster.cache.size=20GB", "size"),
     ("cluster", r"config.node\.id=1", "node.id"),
     ("secure", "sasl.enabled=false", "sasl.enabled"),
@@ -90,6 +90,20 @@ def test_strict_retention_and_disk_budget_are_offered_but_off(manifests: Manifes
 
 def test_journal_is_enabled(manifests: Manifests) -> None:
     assert get_config(manifests)["odradek.log.journal.enable"] == "true"
+
+
+def test_cluster_needs_only_the_url_of_its_database(manifests: Manifests) -> None:
+    (container,) = get_pod(manifests)["spec"]["containers"]
+    source = {"secretKeyRef": {"name": "odradek-db-app", "key": "uri"}}
+    assert {"name": "KAFKA_ODRADEK_CLUSTER_POSTGRES_URL", "valueFrom": source} in container["env"]
+    assert "envFrom" not in container and not get_config(manifests)["odradek.object.store.url"]
+
+
+def test_one_secret_can_have_the_url_and_the_credentials_of_a_bucket() -> None:
+    manifests = render(mode="cluster", cluster={"existingSecret": "both", "objectStoreUrl": "s3://bucket"})
+    (container,) = get_pod(manifests)["spec"]["containers"]
+    assert container["envFrom"] == [{"secretRef": {"name": "both"}}] and "secretKeyRef" not in str(container["env"])
+    assert get_config(manifests)["odradek.object.store.url"] == "s3://bucket"
 
 
 def test_config_values_arrive_unchanged() -> None:

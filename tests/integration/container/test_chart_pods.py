@@ -60,11 +60,9 @@ class Release:
         shared, overrides = {}, ""
         if database is not None:
             url = f"postgresql://{USER}@/{database.create_database()}?host=/mnt/postgres&port={database.port}"
-            secret_data["odradek-cluster"] = {"KAFKA_ODRADEK_CLUSTER_POSTGRES_URL": url}
-            shared = {"postgres": database.directory, "store": directory / "store"}
-            shared["store"].mkdir()
-            shared["store"].chmod(0o777)
-            overrides = f"cluster.objectStoreUrl=file:///mnt/store,replicas={sized(2, full=3)}"
+            secret_data["odradek-db-app"] = {"uri": url}
+            shared = {"postgres": database.directory}
+            overrides = f"replicas={sized(2, full=3)}"
         manifests = render(
             examples,
             overrides,
@@ -178,7 +176,7 @@ def test_cluster_without_security_keeps_serving_after_a_pod_stops(
 
 def test_cluster_pod_with_an_empty_database_url_does_not_start(podman: Podman, tmp_path: Path) -> None:
     """It would be a single node that acknowledges records on a temporary volume."""
-    secret_data = {"odradek-cluster": {"KAFKA_ODRADEK_CLUSTER_POSTGRES_URL": ""}}
+    secret_data = {"odradek-db-app": {"uri": ""}}
     pod = Node(podman, tmp_path, render("cluster"), secret_data).start_pod(0)
     assert pod.wait(timeout=TIMEOUT_S)["StatusCode"] != 0
     assert b"KAFKA_ODRADEK_CLUSTER_POSTGRES_URL" in pod.logs()

@@ -157,6 +157,8 @@ class Node:
             match variable.get("valueFrom"):
                 case {"fieldRef": {"fieldPath": path}}:
                     value = fields[path]
+                case {"secretKeyRef": {"name": name, "key": key}}:
+                    value = self._secret_data[name][key]
                 case _:
                     value = re.sub(r"\$\((\w+)\)", lambda match: environment[match[1]], variable["value"])
             environment[variable["name"]] = value

@@ -57,7 +57,7 @@ odradek.http.ssl.enable: {{ .Values.tls.enabled }}
 odradek.schema.registry.listener: {{ ternary "0.0.0.0:8081" "" .Values.schemaRegistry.enabled | quote }}
 
 {{- if $isCluster }}
-odradek.object.store.url: {{ quote .Values.cluster.objectStoreUrl }}
+odradek.object.store.url: {{ .Values.cluster.objectStoreUrl | default "" | quote }}
 {{- end }}
 
 {{- if .Values.tls.enabled }}
@@ -122,6 +122,7 @@ immutable:
   persistence.storageClass: {{ get .Values.persistence "storageClass" | quote }}
   {{- end }}
 {{- $protected := list }}
+{{- if .Values.cluster.objectStoreUrl }}{{ $protected = append $protected "cluster.objectStoreUrl" }}{{ end }}
 {{- range $key, $section := pick .Values "tls" "sasl" }}
   {{- if $section.enabled }}{{ $protected = append $protected $key }}{{ end }}
 {{- end }}

@@ -70,9 +70,11 @@ spec:
           args:
             - sh
             - -c
-            - ': "${KAFKA_ODRADEK_CLUSTER_POSTGRES_URL:?must be set in cluster.existingSecret}"; exec /etc/kafka/docker/run'
+            - ': "${KAFKA_ODRADEK_CLUSTER_POSTGRES_URL:?must be set in cluster.postgresUrlSecret or cluster.existingSecret}"; exec /etc/kafka/docker/run'
+          {{- with .Values.cluster.existingSecret }}
           envFrom:
-            - secretRef: {name: {{ quote .Values.cluster.existingSecret }}}
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           {{- end }}
           env:
             - name: POD_NAME
@@ -81,6 +83,11 @@ spec:
             - name: KAFKA_ADVERTISED_LISTENERS
               value: {{ include "odradek.advertisedListeners" . | quote }}
             {{- if $isCluster }}
+            {{- if dig "postgresUrlSecret" "name" "" .Values.cluster }}
+            - name: KAFKA_ODRADEK_CLUSTER_POSTGRES_URL
+              valueFrom:
+                secretKeyRef: {{ toJson .Values.cluster.postgresUrlSecret }}
+            {{- end }}
             - name: KAFKA_NODE_ID
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}

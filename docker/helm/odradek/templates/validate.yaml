@@ -25,10 +25,12 @@
   {{- end }}
 {{- end }}
 
-{{- range $key := list "existingSecret" "objectStoreUrl" }}
-  {{- if and $isCluster (not (get $.Values.cluster $key)) }}
-    {{- fail (printf "mode=cluster needs cluster.%s" $key) }}
-  {{- else if and (not $isCluster) (get $.Values.cluster $key) }}
+{{- $urlSecret := dig "postgresUrlSecret" "name" "" .Values.cluster }}
+{{- if and $isCluster (not (or $urlSecret .Values.cluster.existingSecret)) }}
+  {{- fail "mode=cluster needs cluster.postgresUrlSecret.name or cluster.existingSecret" }}
+{{- end }}
+{{- range $key, $value := pick .Values.cluster "existingSecret" "objectStoreUrl" | merge (dict "postgresUrlSecret.name" $urlSecret) }}
+  {{- if and (not $isCluster) $value }}
     {{- fail (printf "cluster.%s needs mode=cluster" $key) }}
   {{- end }}
 {{- end }}
