@@ -4,163 +4,37 @@ from __future__ import annotations
 
 import random
 import shutil
-import threading
-import time
-from collections import Counter
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager
-from itertools import count
+from contextlib import closing
 from pathlib import Path
 
 import pytest
-from confluent_kafka import Consumer, Producer, TopicPartition
 
 from tests.support.brokers import log_dirs
 from tests.support.brokers.process import BrokerFactory, BrokerProcess, KafkaProcess
 from tests.support.clients import cli
 from tests.support.clients.backups import BALLAST, fill_ballast, list_retained_files, pause_backup, restore
-from tests.support.clients.offsets import commit, fetch_committed
-from tests.support.clients.raw_client import RawClient, eventually
-from tests.support.clients.transactional_producer import wait_for_markers
-from tests.support.clients.transactions import read_committed
-from tests.support.formats import batches
+from tests.support.clients.bank import FREQUENT_MAINTENANCE, PARTITIONS, Bank, check_books
+from tests.support.clients.raw_client import RawClient
 from tests.support.runner.sweeps import sized
 
-ACCOUNTS = 12
-PARTITIONS = 4
-FREQUENT_MAINTENANCE = {
-    "log.initial.task.delay.ms": "0",
-    "log.retention.check.interval.ms": "100",
-    "log.cleaner.backoff.ms": "100",
-    "log.cleaner.min.cleanable.ratio": "0",
-    "log.segment.delete.delay.ms": "0",
-    "log.roll.ms": "300",
-    "offsets.topic.num.partitions": "3",
-    "transaction.state.log.num.partitions": "3",
-}
 
-
-def list_postings(transfer: int) -> list[tuple[int, int]]:
-    """Return the account and amount of the debit and the credit for the transfer at an offset."""
-    return [(transfer % ACCOUNTS, -transfer), ((transfer * 5 + 1) % ACCOUNTS, transfer)]
-
-
-class Bank:
-    """Books each transfer in `ledger` and in the compacted `balances`, and aborts some of its transactions.
-
-    Attributes:
-        acknowledged: The end of `transfers`, and the offsets that the groups `bank` and `audit` have committed.
-    """
+class MovingBank(Bank):
+    """Spreads its topics over two log directories, and moves them."""
 
     def __init__(self, broker: BrokerProcess, rng: random.Random) -> None:
-        self._broker, self._rng = broker, rng
-        self._is_stopping = threading.Event()
-        self._workers: list[Future[None]] = []
-        self.acknowledged = Counter[str]()
-        with broker.connect() as client:
-            log_dirs.create_in(client, BALLAST, broker.log_directories[0], retention_ms="-1")
-            fill_ballast(client)
-            client.create_topic("transfers")
-            client.create_topic("expiring", retention_ms="500")
-            log_dirs.create_in(client, "ledger", *broker.log_directories * (PARTITIONS // 2))
-            log_dirs.create_in(client, "balances", *broker.log_directories, cleanup_policy="compact")
+        self._directories = broker.log_directories
+        super().__init__(broker, rng)
 
-    @contextmanager
-    def run(self) -> Iterator[None]:
-        with ThreadPoolExecutor(4) as pool:
-            self._workers = [pool.submit(self._repeat, step) for step in (self._feed, self._move, self._churn)]
-            self._workers.append(pool.submit(self._book))
-            try:
-                yield
-            finally:
-                self._is_stopping.set()
-        for worker in self._workers:
-            worker.result()
+    def create_books(self, client: RawClient) -> None:
+        log_dirs.create_in(client, BALLAST, self._directories[0], retention_ms="-1")
+        fill_ballast(client)
+        log_dirs.create_in(client, "ledger", *self._directories * (PARTITIONS // 2))
+        log_dirs.create_in(client, "balances", *self._directories, cleanup_policy="compact")
 
-    def wait_for_progress(self) -> None:
-        goal = self.acknowledged["bank"] + 40
-        eventually(
-            lambda: self.acknowledged["bank"] >= goal or any(each.done() for each in self._workers), timeout_s=60
-        )
-
-    def _repeat(self, step: Callable[[RawClient, int], None]) -> None:
-        with self._broker.connect() as client:
-            for number in count():
-                step(client, number)
-                if self._is_stopping.wait(0.01):
-                    return
-
-    def _feed(self, client: RawClient, number: int) -> None:
-        for topic in ("transfers", "expiring"):
-            client.append(topic, batches.from_values(str(number), timestamp=int(time.time() * 1000)))
-        self.acknowledged["transfers"] = number + 1
-        commit(client, "audit", "transfers", number + 1)
-        self.acknowledged["audit"] = number + 1
-
-    def _move(self, client: RawClient, number: int) -> None:
-        topic, directory = ("ledger", "balances", "transfers")[number % 3], self._broker.log_directories[number % 2]
+    def move(self, client: RawClient, number: int) -> None:
+        topic, directory = ("ledger", "balances", "transfers")[number % 3], self._directories[number % 2]
         assert log_dirs.move(client, directory, topic) == 0
         log_dirs.wait_until_only_in(client, directory, topic, timeout_s=300)  # hundreds of segments
-
-    def _churn(self, client: RawClient, number: int) -> None:
-        client.create_topic(f"scratch-{number % 2}", 3)
-        client.append(f"scratch-{number % 2}", batches.from_values("scratch"))
-        if number:
-            client.delete_topic(f"scratch-{1 - number % 2}")
-
-    def _book(self) -> None:
-        config = {"bootstrap.servers": self._broker.bootstrap, "retry.backoff.ms": 5}
-        balances = Counter[int]()
-        with (
-            closing(Consumer(config | {"group.id": "bank", "enable.auto.commit": False})) as consumer,
-            closing(Producer(config | {"transactional.id": "bank", "transaction.timeout.ms": 900_000})) as producer,
-        ):
-            producer.init_transactions(60)
-            consumer.assign([TopicPartition("transfers", 0, 0)])
-            offsets: list[int] = []
-            while not self._is_stopping.is_set():
-                if not (offsets := offsets or [message.offset() for message in consumer.consume(5, 0.05)]):
-                    continue
-                producer.begin_transaction()
-                updated = balances.copy()
-                for transfer in offsets:
-                    for account, amount in list_postings(transfer):
-                        updated[account] += amount
-                        producer.produce("ledger", f"{transfer} {account} {amount}", partition=account % PARTITIONS)
-                        producer.produce("balances", str(updated[account]), str(account), partition=account % 2)
-                position = [TopicPartition("transfers", 0, offsets[-1] + 1)]
-                producer.send_offsets_to_transaction(position, consumer.consumer_group_metadata(), 60)
-                producer.flush(60)
-                if self._rng.random() < 0.2:
-                    producer.abort_transaction(60)
-                else:
-                    producer.commit_transaction(60)
-                    self.acknowledged["bank"], balances, offsets = offsets[-1] + 1, updated, []
-
-
-def check_books(broker: BrokerProcess, acknowledged: Counter[str]) -> None:
-    def read_all(topic: str, partition_count: int) -> Iterator[batches.Record]:
-        for partition in range(partition_count):
-            wait_for_markers(client, topic, partition)
-            yield from read_committed(client, topic, partition=partition)
-
-    with broker.connect() as client:
-        for topic, partition_count in (("transfers", 1), ("expiring", 1), ("ledger", PARTITIONS), ("balances", 2)):
-            client.wait_for_topic(topic, partition_count)
-        ledger = sorted(tuple(map(int, record.value.split())) for record in read_all("ledger", PARTITIONS))
-        balances = {int(record.key): int(record.value) for record in read_all("balances", 2)}
-        booked = eventually(lambda: fetch_committed(client, "bank", "transfers"))[0]
-        transfers = [int(record.value) for record in read_all("transfers", 1)]
-        assert transfers == list(range(len(transfers))) and len(transfers) >= acknowledged["transfers"]
-        assert acknowledged["bank"] <= booked <= len(transfers)
-        assert acknowledged["audit"] <= fetch_committed(client, "audit", "transfers")[0] <= len(transfers)
-        assert ledger == sorted((each, *posting) for each in range(booked) for posting in list_postings(each))
-        assert balances == {account: sum(row[2] for row in ledger if row[1] == account) for account in range(ACCOUNTS)}
-        start_offset = client.start_offset("expiring")
-        kept = [int(record.value) for record in read_committed(client, "expiring", start_offset)]
-        assert kept == list(range(start_offset, client.end_offset("expiring")))
-        assert len(transfers) - 1 <= start_offset + len(kept) <= len(transfers)  # the two topics are of one instant
 
 
 @pytest.mark.jvm
@@ -171,8 +45,8 @@ def test_each_backup_has_a_balanced_ledger(
 ) -> None:
     """Each run starts with empty logs, because segments accumulate with time and make every backup take longer."""
     broker = broker_factory(FREQUENT_MAINTENANCE | log_dirs.log_dirs(*log_dirs.new_directories(tmp_path, 2)))
-    bank, backups, retained_count = Bank(broker, rng), {}, 0
-    with bank.run():
+    bank, backups, retained_count = MovingBank(broker, rng), {}, 0
+    with bank.run(bank.move):
         for number in range(5):
             bank.wait_for_progress()
             backups[path := tmp_path / f"{number}.tar"] = bank.acknowledged.copy()
