@@ -29,16 +29,18 @@ QUEUE_TIMEOUT_S: Final = 30.0
 MIN_BYTES_PER_SECOND: Final = 250_000
 """A slower transfer counts as a silent connection."""
 
+_PARTS: Final = f"""
+    FROM odradek.object_parts p
+    WHERE p.upload_id = o.upload_id AND start_position > $2::bigint - {PART_BYTES} AND start_position < $3::bigint
+    ORDER BY start_position
+"""
 _READ: Final = f"""
-    SELECT size, ARRAY(
+    SELECT size, ARRAY(SELECT greatest(start_position - $2, 0) {_PARTS}), ARRAY(
         SELECT substring(data FROM greatest($2 - start_position, 0)::integer + 1
-            FOR least($3 - greatest($2, start_position), {PART_BYTES})::integer)
-        FROM odradek.object_parts p
-        WHERE p.upload_id = o.upload_id AND start_position > $2::bigint - {PART_BYTES} AND start_position < $3::bigint
-        ORDER BY start_position
+            FOR least($3 - greatest($2, start_position), {PART_BYTES})::integer) {_PARTS}
     ) FROM odradek.stored_objects o WHERE key = $1
 """
-"""Returns an object's size, and the pieces from position $2 up to position $3."""
+"""Returns an object's size, and the pieces from position $2 up to position $3 with their positions in that range."""
 _LIST: Final = """
     SELECT key, size, (extract(epoch FROM modified_at) * 1000)::bigint FROM odradek.stored_objects
     WHERE key > $1 AND key < $2 ORDER BY key LIMIT $3
@@ -98,8 +100,14 @@ class DatabaseBackend:
 
     async def _read(self, key: str, start: int, end: int, *, expected_bytes: int) -> tuple[int, bytes]:
         """Return an object's size, and its bytes in the range [start, end)."""
-        for size, pieces in await self._readers.fetch(_READ, key, start, end, transfer_bytes=expected_bytes):
-            return size, b"".join(pieces)
+        for size, positions, pieces in await self._readers.fetch(_READ, key, start, end, transfer_bytes=expected_bytes):
+            if sum(map(len, pieces)) >= (length := min(size, end) - start):
+                return size, b"".join(pieces)
+            # A lost part reads as zeros, which checksums reject. A repair can then still find the later parts.
+            data = bytearray(length)
+            for position, piece in zip(positions, pieces, strict=True):
+                data[position : position + len(piece)] = piece
+            return size, bytes(data)
         raise RemoteObjectMissing("no such row")
 
     async def _delete_where(self, condition: str, argument: object) -> None:
