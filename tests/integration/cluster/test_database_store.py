@@ -1,0 +1,239 @@
+"""Operating a cluster whose objects are in PostgreSQL: its config, its size limit, its status and its tools."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from confluent_kafka import Consumer, Producer, TopicPartition
+
+from odradek.protocol.errors import ErrorCode
+from odradek.testing.postgres import USER
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.brokers.database_store import (
+    MIB,
+    POSTGRES_URL,
+    PROPERTIES,
+    STORE_URL,
+    Load,
+    drop_caches,
+    query_number,
+    run_postgres,
+    run_tool,
+    wait_for_offload,
+)
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, BrokerStartupError
+from tests.support.clients import admin, cli
+from tests.support.clients.http_client import http_get
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.transactional_producer import wait_for_markers
+from tests.support.clients.transactions import read_committed
+from tests.support.formats import batches
+from tests.support.services.postgres import Postgres
+
+MAX_BYTES = "odradek.cluster.postgres.max.bytes"
+
+
+@pytest.fixture
+def own_postgres() -> Iterator[Postgres]:
+    with run_postgres({"archive_mode": "on", "archive_command": "test ! -e broken"}) as postgres:
+        yield postgres
+
+
+def read_status(broker: BrokerProcess, name: str) -> tuple[str, str]:
+    """Return the level and the text of the first line of `odradek status` with that name."""
+    url = f"--url=http://{broker.host}:{broker.http_port}"
+    checks = json.loads(cli.run_unchecked("status", "--json", url, bootstrap=broker.bootstrap).out)["checks"]
+    return next(((each["level"], each["detail"]) for each in checks if each["name"] == name), ("", ""))
+
+
+@pytest.mark.parametrize("has_file_store", [False, True])
+def test_the_wrong_kind_of_store_is_refused(
+    cluster_factory: ClusterFactory, tmp_path: Path, has_file_store: bool
+) -> None:
+    cluster = cluster_factory(PROPERTIES, size=1, has_file_store=has_file_store)
+    broker, load = cluster[1], Load(cluster, "t")
+    load.send()
+    load.flush()
+    assert broker.stop() == 0 and not broker.logged_errors()
+    (other := tmp_path / "other").mkdir()
+    url, broker.properties[STORE_URL] = broker.properties.get(STORE_URL, ""), "" if has_file_store else other.as_uri()
+    reason = f"{STORE_URL} is {'not set' if has_file_store else 'set'}"
+    with pytest.raises(BrokerStartupError, match=reason):
+        broker.start()
+    broker.log_path.unlink()
+    commands = ["verify", "repair --execute", f"export --override=log.dirs={tmp_path}/node", "restore --from-database"]
+    for command in commands:
+        assert reason in run_tool(broker, *command.split(), status=2), command
+    assert not any(other.iterdir())
+    assert not (has_file_store and cluster.query("SELECT 1 FROM odradek.stored_objects"))
+    broker.properties[STORE_URL] = url
+    cluster.start()
+    load.check(cluster.bootstrap)
+
+
+def test_an_unprivileged_role_is_enough_and_no_snapshots_are_taken(cluster_factory: ClusterFactory) -> None:
+    cluster = cluster_factory(PROPERTIES | {"odradek.cluster.snapshot.interval.ms": "1"}, size=1, start=False)
+    broker, role = cluster[1], cluster.database
+    cluster.query(f"""
+        CREATE USER {role} CONNECTION LIMIT 16; CREATE SCHEMA odradek AUTHORIZATION {role};
+        REVOKE ALL ON pg_stat_archiver FROM PUBLIC
+    """)
+    broker.properties[POSTGRES_URL] = broker.properties[POSTGRES_URL].replace(USER, role)
+    cluster.start()
+    load = Load(cluster, "t")
+    load.send(40)
+    load.flush()
+    drop_caches(cluster)
+    load.check(cluster.bootstrap)
+    level, text = read_status(broker, "backed up")
+    assert level == "unknown" and "archiving" not in text
+    assert cluster.query("SELECT extname FROM pg_extension") == [["plpgsql"]]
+    assert not cluster.query("SELECT 1 FROM pg_largeobject_metadata UNION ALL SELECT 1 FROM odradek.snapshots")
+    assert not [key for key in cluster.object_keys() if key.startswith("snapshots/")]
+    for action in ("snapshots", "restore"):
+        assert "--from-database" in run_tool(broker, action, status=2)
+
+
+def test_the_size_limit_rejects_only_producers(cluster_factory: ClusterFactory) -> None:
+    cluster = cluster_factory(PROPERTIES, size=2)
+    large, small = Load(cluster, "large"), Load(cluster, "small", 2)
+    cluster.create_topic("transactional")
+
+    def set_limit(max_bytes: int) -> None:
+        changes = [(MAX_BYTES, admin.SET, str(max_bytes))]
+        assert admin.incremental_alter_configs(client, "", changes, resource_type=admin.BROKER).error_code == 0
+
+    def is_rejecting(broker: BrokerProcess) -> bool:
+        return scrape(broker)["odradek_cluster_writes_failing"][frozenset({("reason", "size_limit")})] == 1
+
+    def reach_limit(max_bytes: int) -> None:
+        """Also leave the stock producer with a rejected record for each partition."""
+        set_limit(max_bytes)
+        eventually(lambda: all(map(is_rejecting, cluster.brokers.values())), timeout_s=TIMEOUT_S, interval_s=0.2)
+        small.send(2, 100)
+        for partition in range(2):
+            result = client.produce("small", batches.from_values("rejected"), partition)
+            assert result.error_code == ErrorCode.NOT_ENOUGH_REPLICAS and MAX_BYTES in result.error_message
+
+    config = {"bootstrap.servers": cluster.bootstrap, "transactional.id": "id", "transaction.timeout.ms": 600_000}
+    with cluster.connect_routing() as client, closing(Producer(config)) as producer:
+        producer.init_transactions(TIMEOUT_S)
+        producer.begin_transaction()
+        producer.produce("transactional", b"open")
+        assert not producer.flush(TIMEOUT_S)
+        large.send(64)
+        large.flush()
+        reach_limit(3 * MIB)
+
+        commit(client, "group", "large", 7)
+        assert fetch_committed(client, "group", "large")[0] == 7
+        with closing(Consumer({"group.id": "other", "log_level": 0})) as consumer:
+            group = consumer.consumer_group_metadata()
+        producer.send_offsets_to_transaction([TopicPartition("large", 0, 9)], group, TIMEOUT_S)
+        producer.commit_transaction(TIMEOUT_S)
+        wait_for_markers(client, "transactional")
+        assert [record.value for record in read_committed(client, "transactional")] == [b"open"]
+        eventually(lambda: fetch_committed(client, "other", "large")[0] == 9)
+        large.check(cluster.bootstrap)
+        wait_for_offload(cluster)
+        for broker in cluster.brokers.values():
+            assert http_get(broker.http_port, "/readyz").status == 200
+            eventually(lambda: 4 * MIB < scrape(broker)["odradek_cluster_postgres_stored_bytes"][frozenset()] < 5 * MIB)  # noqa: B023
+            page = broker.http_get("/broker")
+            assert re.search(r"Stored in PostgreSQL.*>4(\.\d+)?\sMiB<.*>3(\.0+)?\sMiB<", page, re.S)
+            level, text = read_status(broker, "database")
+            assert level == "warning" and re.search(r"stores 4(\.\d+)?\sMiB.*stores 3(\.0+)?\sMiB", text), text
+            assert MAX_BYTES in read_status(broker, "problem")[1]
+        level, text = read_status(cluster[1], "backed up")
+        assert level == "unknown" and "archiving is off" in text
+
+        set_limit(100 * MIB)
+        small.flush()
+        reach_limit(3 * MIB)
+        client.delete_topic("large")
+        small.flush()
+    small.check(cluster.bootstrap)
+    assert read_status(cluster[1], "database")[0] == "ok" and MAX_BYTES not in read_status(cluster[1], "problem")[1]
+
+
+def test_status_reports_the_archiving_of_postgres(own_postgres: Postgres, cluster_factory: ClusterFactory) -> None:
+    cluster = cluster_factory(PROPERTIES, size=1, postgres=own_postgres)
+
+    def wait_for_status(level: str, pattern: str) -> None:
+        def has_status() -> bool:
+            own_postgres.query("SELECT pg_switch_wal()")
+            found = read_status(cluster[1], "backed up")
+            assert found[0] == level and re.search(pattern, found[1]), found
+            return True
+
+        eventually(has_status, timeout_s=TIMEOUT_S, interval_s=1)
+
+    wait_for_status("unknown", "archiving is on.* archived .* ago")
+    (own_postgres.data_directory / "broken").touch()
+    wait_for_status("warning", "archiving is failing")
+
+
+def test_a_cluster_moves_to_a_bucket_and_back(cluster_factory: ClusterFactory, broker_factory: BrokerFactory) -> None:
+    def move(source: Cluster, **options: bool) -> Cluster:
+        target = cluster_factory(PROPERTIES, size=1, start=False, **options)
+        node = broker_factory(PROPERTIES, start=False)
+        source.close()
+        for action, cluster in (("export", source), ("import", target)):
+            urls = (f"--override={key}={cluster.properties.get(key, '')}" for key in (POSTGRES_URL, STORE_URL))
+            run_tool(node, action, *urls)
+        run_tool(target[1], "verify", "--download")
+        target.start()
+        load.check(target.bootstrap)
+        with target.connect_routing() as client:
+            assert fetch_committed(client, "group", "t")[0] == 7
+        return target
+
+    cluster = cluster_factory(PROPERTIES, size=1)
+    load = Load(cluster, "t", 2)
+    load.send(100)
+    load.flush()
+    with cluster.connect_routing() as client:
+        commit(client, "group", "t", 7)
+    in_bucket = move(cluster, has_file_store=True)
+    assert not in_bucket.query("SELECT 1 FROM odradek.stored_objects")
+    assert query_number(move(in_bucket), "SELECT sum(size) FROM odradek.stored_objects") > 6 * MIB
+
+
+def test_damaged_rows_are_found_and_repaired(cluster_factory: ClusterFactory) -> None:
+    cluster = cluster_factory(PROPERTIES | {"odradek.cluster.offload.interval.ms": "3600000"}, size=1)
+    damage = {
+        "changed": "UPDATE odradek.object_parts SET data = set_byte(data, 999, get_byte(data, 999) # 1) WHERE {}",
+        "no-part": "DELETE FROM odradek.object_parts WHERE {}",
+        "no-object": "DELETE FROM odradek.stored_objects o USING odradek.object_parts p "
+        "WHERE p.upload_id = o.upload_id AND {}",
+    }
+    loads = {topic: Load(cluster, topic) for topic in (*damage, "intact")}
+    for load in loads.values():
+        for _ in range(5):
+            load.send(1, 600_000)
+            load.flush()
+    assert cluster[1].stop() == 0
+    cluster.wipe(1)
+    for topic, statement in damage.items():
+        cluster.query(
+            statement.format(f"position('\\x{loads[topic].acknowledged[0, 2][300_000:][:16].hex()}' IN data) > 0")
+        )
+    report = run_tool(cluster[1], "verify", "--download", status=1)
+    assert {topic for topic in loads if f"{topic}-0" in report} == damage.keys(), report
+    run_tool(cluster[1], "repair", "--execute")
+    run_tool(cluster[1], "verify", "--download")
+    cluster.start()
+    loads["intact"].check(cluster.bootstrap)
+    for topic in damage:
+        with cluster.connect_to_leader(topic) as client:
+            assert client.append(topic, batches.from_values("new")) == 5
+        *kept, new = cluster.read_records(topic)
+        assert new.offset == 5 and all(record.value == loads[topic].acknowledged[0, record.offset] for record in kept)
+        assert topic == "no-object" or {0, 4} <= {record.offset for record in kept}
