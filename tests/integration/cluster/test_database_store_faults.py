@@ -96,6 +96,24 @@ def test_the_cluster_continues_after_the_disk_of_postgres_was_full(
     run_tool(cluster[1], "verify", "--download")
 
 
+@pytest.mark.full
+def test_no_broker_leaves_if_only_its_uploads_find_the_disk_full(cluster_factory: ClusterFactory) -> None:
+    """On an almost full disk, the writes of another broker may happen to fit into reusable space."""
+    cluster = cluster_factory(PROPERTIES, size=2)
+    load, writers = Load(cluster, "t", 2), list_writers(cluster)
+    with load.run(100):
+        cluster.query("""
+            CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
+            CREATE TRIGGER fail BEFORE INSERT ON odradek.object_parts FOR EACH ROW
+            WHEN (current_setting('application_name') ~ '^odradek-1 ') EXECUTE FUNCTION fail()
+        """)
+        time.sleep(LEAVING_S)
+        assert "disk_full" in cluster[1].log_text() and list_writers(cluster) == writers
+        cluster.query("DROP FUNCTION fail CASCADE")
+    wait_for_offload(cluster)
+    load.check(cluster.bootstrap)
+
+
 def test_the_standby_is_promoted_during_an_upload(servers: ExitStack, cluster_factory: ClusterFactory) -> None:
     database = ReplicatedPostgres(servers)
     offloads = {"odradek.cluster.offload.interval.ms": "3000", "odradek.cluster.offload.bytes": str(3 * MIB)}
