@@ -58,7 +58,10 @@ class BackupRoutes:
 
     def _get_manager(self) -> BackupManager:
         if self._components.backups is None:
-            reason = "a cluster keeps its own snapshots; see `odradek cluster snapshots` and `odradek cluster restore`"
+            reason = (
+                "to back up a cluster, back up its PostgreSQL database. With odradek.object.store.url, it also keeps "
+                "its own snapshots; see `odradek cluster snapshots` and `odradek cluster restore`"
+            )
             raise HttpError(CONFLICT, reason)
         return self._components.backups
 

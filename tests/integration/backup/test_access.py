@@ -75,6 +75,7 @@ def test_web_page_cannot_take_a_backup(broker_factory: BrokerFactory, headers: d
 
 
 @pytest.mark.external
-def test_cluster_refers_to_its_snapshots(cluster_factory: ClusterFactory, tmp_path: Path) -> None:
+def test_cluster_refers_to_its_own_backups(cluster_factory: ClusterFactory, tmp_path: Path) -> None:
     [node] = cluster_factory(size=1).brokers.values()
-    assert "odradek cluster snapshots" in try_backup(node, tmp_path / "backup.tar").stderr
+    message = try_backup(node, tmp_path / "backup.tar").stderr
+    assert "PostgreSQL" in message and "odradek cluster snapshots" in message
