@@ -79,7 +79,7 @@ def run_cluster(bench: Bench) -> None:
     with run_postgres() as postgres:
         for _ in range(bench.rounds):
             with bench.create_directory() as directory:
-                clusters = [Cluster(directory / side, postgres) for side in ("ours", "baseline")]
+                clusters = [Cluster(directory / side, postgres, has_file_store=True) for side in ("ours", "baseline")]
                 measure_round(bench, CLUSTER_LOADS, [cluster.properties for cluster in clusters])
 
 

@@ -76,7 +76,7 @@ def assert_startup_fails(cluster: Cluster, phrase: str) -> None:
 
 
 def test_a_snapshot_brings_back_a_deleted_topic_and_the_restore_can_be_undone(cluster_factory: ClusterFactory) -> None:
-    cluster = cluster_factory(PROPERTIES, size=1)
+    cluster = cluster_factory(PROPERTIES, size=1, has_file_store=True)
     for topic in ("deleted", "kept", "transactional"):
         cluster.create_topic(topic)
         append(cluster, topic, "before")
@@ -128,7 +128,7 @@ def test_a_snapshot_brings_back_a_deleted_topic_and_the_restore_can_be_undone(cl
 
 
 def test_restores_never_reuse_a_schema_id(cluster_factory: ClusterFactory) -> None:
-    cluster = cluster_factory(PROPERTIES, size=1)
+    cluster = cluster_factory(PROPERTIES, size=1, has_file_store=True)
     without_topic = cluster.wait_for_snapshot()
     cluster.kill()
     url, ids = cluster[1].enable_schema_registry(), []
@@ -154,7 +154,9 @@ def test_restores_never_reuse_a_schema_id(cluster_factory: ClusterFactory) -> No
 
 
 def test_errors_lead_from_a_lost_database_to_an_intact_snapshot(cluster_factory: ClusterFactory) -> None:
-    cluster = cluster_factory({**PROPERTIES, "odradek.cluster.offload.interval.ms": "3600000"}, size=1)
+    cluster = cluster_factory(
+        {**PROPERTIES, "odradek.cluster.offload.interval.ms": "3600000"}, size=1, has_file_store=True
+    )
     cluster.create_topic("t")
     append(cluster, "t", "only in the database")
     for _ in range(2):
@@ -183,7 +185,7 @@ def test_errors_lead_from_a_lost_database_to_an_intact_snapshot(cluster_factory:
 @pytest.mark.parametrize("interval_ms", ["0", "500"])
 def test_a_dump_that_refers_to_deleted_objects_is_not_served(cluster_factory: ClusterFactory, interval_ms: str) -> None:
     snapshots = {"odradek.cluster.snapshot.interval.ms": interval_ms, "odradek.cluster.snapshot.retention.ms": "0"}
-    cluster = cluster_factory(PROPERTIES | snapshots, size=1)
+    cluster = cluster_factory(PROPERTIES | snapshots, size=1, has_file_store=True)
     postgres = cluster.postgres
     cluster.create_topic("t")
     append(cluster, "t", "in the dump")

@@ -83,7 +83,7 @@ def test_delete_records_log_dirs_and_reassignment(cluster: Cluster, tmp_path: Pa
     assert run("get-offsets", "--topic", "m", "--time", "earliest").split() == ["m:0:1", "m:1:1", "m:2:1"]
 
 
-def test_describe_cluster_and_offline_tools(cluster: Cluster) -> None:
+def test_describe_cluster_and_offline_tools(cluster: Cluster, tmp_path: Path) -> None:
     create_filled_topic(cluster, "d")
     assert cluster[3].stop() == 0
     try:
@@ -97,7 +97,7 @@ def test_describe_cluster_and_offline_tools(cluster: Cluster) -> None:
 
         [directory] = cluster[3].log_directories
         files = sorted(directory.rglob("*"))
-        store = f"--override=odradek.object.store.url={cluster.store_directory.as_uri()}"
+        store = f"--override=odradek.object.store.url={tmp_path.as_uri()}"
         restore = (
             "restore",
             store,

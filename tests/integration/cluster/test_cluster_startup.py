@@ -22,7 +22,7 @@ STORE_URL = "odradek.object.store.url"
 @pytest.fixture(scope="module")
 def cluster(module_cluster_factory: ClusterFactory) -> Cluster:
     """One running broker, which has a record."""
-    cluster = module_cluster_factory(size=1)
+    cluster = module_cluster_factory(size=1, has_file_store=True)
     cluster.create_topic("kept")
     with cluster.connect_to_leader("kept") as client:
         client.append("kept", batches.from_values("record"))

@@ -32,7 +32,7 @@ PARTITION_COUNT = 6
 
 @pytest.fixture(scope="module")
 def shared_cluster(module_cluster_factory: ClusterFactory) -> Cluster:
-    return module_cluster_factory()
+    return module_cluster_factory(has_file_store=True)
 
 
 @pytest.fixture

@@ -47,7 +47,7 @@ def test_idle_peer_takes_over(
     cluster_factory: ClusterFactory, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(cluster_mode, "WATCHDOG_INTERVAL_MS", 100)
-    cluster = cluster_factory({"odradek.cluster.offload.interval.ms": "100"}, size=0)
+    cluster = cluster_factory({"odradek.cluster.offload.interval.ms": "100"}, size=0, has_file_store=True)
     (link := cluster.directory / "link").symlink_to(cluster.store_directory)
 
     def read_end_offset(broker: EmbeddedBroker) -> int:

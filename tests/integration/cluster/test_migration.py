@@ -126,7 +126,10 @@ def test_round_trip_with_kills(cluster_factory: ClusterFactory, broker_factory: 
     maintenance = {"odradek.cluster.maintenance.interval.ms": "100", "odradek.cluster.object.deletion.delay.ms": "0"}
     maintenance["odradek.cluster.snapshot.interval.ms"] = "0"  # snapshots would keep the garbage
     cluster = cluster_factory(
-        {**COMMON, **maintenance, "odradek.cluster.offload.interval.ms": "3600000"}, size=1, start=False
+        {**COMMON, **maintenance, "odradek.cluster.offload.interval.ms": "3600000"},
+        size=1,
+        start=False,
+        has_file_store=True,
     )
     tiering = tiered_properties(cluster.store_directory)
     node = broker_factory({**COMMON, **tiering, "node.id": "7"}, start=False)
@@ -219,7 +222,7 @@ def test_round_trip_with_kills(cluster_factory: ClusterFactory, broker_factory: 
 def test_unfit_input_is_rejected_and_a_tiered_topic_stays_tiered(
     cluster_factory: ClusterFactory, broker_factory: BrokerFactory
 ) -> None:
-    cluster, other = cluster_factory(size=0, start=False), cluster_factory(size=0, start=False)
+    cluster, other = (cluster_factory(size=0, start=False, has_file_store=True) for _ in range(2))
     node = broker_factory(tiered_properties(cluster.store_directory))
     with RawClient((node.host, node.port)) as client:
         create_tiered_topic(client, "t", segment_ms="1")

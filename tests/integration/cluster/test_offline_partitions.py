@@ -21,7 +21,7 @@ def test_partition_with_a_lost_wal_object(cluster_factory: ClusterFactory) -> No
         "odradek.cluster.offload.interval.ms": "3600000",
         "auto.leader.rebalance.enable": "false",
     }
-    cluster = cluster_factory(properties)
+    cluster = cluster_factory(properties, has_file_store=True)
     cluster.create_topic("a")
     with cluster.connect_to_leader("a") as client:
         client.request("produce", 11, **produce_values("a", {0: batches.from_values("x")}))

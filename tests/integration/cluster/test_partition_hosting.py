@@ -36,7 +36,9 @@ PROPERTIES = {
 
 @pytest.fixture(scope="module")
 def cluster(module_cluster_factory: ClusterFactory) -> Cluster:
-    return module_cluster_factory({**PROPERTIES, "odradek.cluster.session.timeout.ms": "60000"}, size=2)
+    return module_cluster_factory(
+        {**PROPERTIES, "odradek.cluster.session.timeout.ms": "60000"}, size=2, has_file_store=True
+    )
 
 
 def start_move(cluster: Cluster, topic: str, *replicas: int, partition: int = 0) -> None:
@@ -261,7 +263,9 @@ def test_partition_that_returns_before_its_release_is_served_again(cluster: Clus
 
 def test_partition_that_is_demoted_while_it_is_being_opened_is_released(cluster_factory: ClusterFactory) -> None:
     no_pack_copies = {"remote.log.index.file.cache.total.size.bytes": "1"}
-    cluster = cluster_factory({**PROPERTIES, **no_pack_copies, "odradek.cluster.session.timeout.ms": "60000"}, size=2)
+    cluster = cluster_factory(
+        {**PROPERTIES, **no_pack_copies, "odradek.cluster.session.timeout.ms": "60000"}, size=2, has_file_store=True
+    )
     with create_on(cluster, "pending", 1, delivery_mode="scheduled") as client:
         client.append("pending", batches.from_values("x", timestamp=int(time.time() * 1000) + 3_600_000))
         topic_id = client.topic("pending").topic_id
@@ -344,7 +348,9 @@ def test_moves_under_load_neither_lose_nor_repeat_nor_reorder_records(cluster: C
 
 
 def test_two_failovers_before_an_offload_lose_nothing(cluster_factory: ClusterFactory) -> None:
-    cluster = cluster_factory({**PROPERTIES, "odradek.cluster.wal.inline.bytes.per.second": "500000"})
+    cluster = cluster_factory(
+        {**PROPERTIES, "odradek.cluster.wal.inline.bytes.per.second": "500000"}, has_file_store=True
+    )
     history, large = History("t"), batches.of_size(900_000)  # exceeds the inline budget, whenever it arrives
     with create_on(cluster, "t", 3) as client:
         history.extend(client, 3)

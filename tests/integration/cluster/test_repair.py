@@ -19,7 +19,7 @@ def test_damaged_cluster_is_exported_and_repaired(
 ) -> None:
     common = {"offsets.topic.num.partitions": "1", "log.retention.ms": "-1"}
     wal = {"odradek.cluster.offload.interval.ms": "3600000", "odradek.cluster.wal.inline.bytes.per.second": "0"}
-    cluster = cluster_factory(common | wal, size=1)
+    cluster = cluster_factory(common | wal, size=1, has_file_store=True)
     cluster.create_topic("a", 3)
     broker, groups = cluster[1], ("earlier", "corrupt", "later")
 
@@ -83,7 +83,9 @@ def test_damaged_cluster_is_exported_and_repaired(
 
 
 def test_outdated_database_is_restored_and_then_repaired(cluster_factory: ClusterFactory, tmp_path: Path) -> None:
-    cluster = cluster_factory({"odradek.cluster.snapshot.interval.ms": "1000", "log.retention.ms": "-1"}, size=1)
+    cluster = cluster_factory(
+        {"odradek.cluster.snapshot.interval.ms": "1000", "log.retention.ms": "-1"}, size=1, has_file_store=True
+    )
     cluster.create_topic("a")
     with cluster.connect_to_leader("a") as client:
         client.append("a", batches.from_values("deleted"))

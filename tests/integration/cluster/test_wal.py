@@ -69,7 +69,7 @@ class GatedStore(ObjectStore):
 class Leader:
     """Partitions and the Produce handler on a WAL, which reaches PostgreSQL through `proxy`."""
 
-    def __init__(self, directory: Path, postgres: Postgres, proxy: TcpProxy, config: ClusterConfig) -> None:
+    def __init__(self, directory: Path, postgres: Postgres, proxy: TcpProxy, **settings: int) -> None:
         self.proxy = proxy
         self.database_name = postgres.create_database()
         url = postgres.url(self.database_name).replace(f":{postgres.port}/", f":{proxy.port}/")
@@ -82,6 +82,7 @@ class Leader:
         self.writer = Writer(7, 1, lambda _: None)
         self.database = ClusterDatabase(url, self.writer)
         tasks = TaskOwner("test", self.failures.append)
+        config = ClusterConfig(store_url=self.store.url, **settings)
         self.context = ClusterContext(
             config, self.writer, self.database, self.store, self.host.executors, tasks, self.host.image
         )
@@ -147,7 +148,7 @@ async def start(tmp_path: Path, postgres: Postgres, monkeypatch: pytest.MonkeyPa
     async with AsyncExitStack() as stack:
 
         async def start_leader(server: Postgres = postgres, **config: int) -> Leader:
-            leader = Leader(tmp_path, server, stack.enter_context(TcpProxy(server.port)), ClusterConfig(**config))
+            leader = Leader(tmp_path, server, stack.enter_context(TcpProxy(server.port)), **config)
             stack.push_async_callback(leader.close)
             await leader.start()
             return leader

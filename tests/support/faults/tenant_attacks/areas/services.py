@@ -21,8 +21,9 @@ DELAYED_FETCHES = 'kafka_server_delayedoperationpurgatory_purgatorysize{delayedO
 
 
 def throttle_remote_reads(node: BrokerProcess) -> None:
-    properties = tiered.tiered_properties(node.properties.get("odradek.object.store.url", node.directory / "store"))
+    properties = tiered.tiered_properties(node.directory / "store")
     if "odradek.cluster.postgres.url" in node.properties:
+        del properties["odradek.object.store.url"]
         properties |= {"remote.log.storage.system.enable": "false", "odradek.cluster.offload.interval.ms": "1000"}
     node.properties |= properties | {"remote.log.manager.fetch.max.bytes.per.second": "1"}
 

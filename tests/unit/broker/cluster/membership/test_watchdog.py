@@ -20,6 +20,7 @@ def create_broker(node_id: int) -> Mock:
     broker.writer.lease_end_s = float("inf")
     connection = Mock(last_error=None, last_sqlstate=None)
     broker.database = Mock(probe=AsyncMock(), wal_connection=connection, connections=[connection])
+    broker.database.store_write_connections = []
     broker.wal.committed_sequence = broker.wal.capacity.uncommitted_bytes = 0
     broker.offloader = Mock(age_s=5.1, last_error=None)
     broker.remote_stats.store_error = None
