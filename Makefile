@@ -271,7 +271,7 @@ test: $(COLLECTION_STAMP)
 	fi
 
 test-cluster: setup dev jvm
-	ODRADEK_TEST_BROKER=cluster $(PYTEST) $(PARALLEL) tests/conformance
+	ODRADEK_TEST_BROKER=$${ODRADEK_TEST_BROKER:-cluster} $(PYTEST) $(PARALLEL) tests/conformance
 
 test-kafka: setup dev $(KAFKA_SUITE_CLASSPATH)
 	$(BIN)/python -m tests.kafka_suite $(ARGS)
@@ -292,6 +292,7 @@ record-migrations:
 
 test-extended: setup dev jvm $(if $(FULL),compose)
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) -n 3 $(CLUSTER_SAMPLE)
+	ODRADEK_TEST_BROKER=cluster-s3 $(PYTEST) tests/conformance/test_kcat.py
 	ODRADEK_PURE=1 $(PYTEST) --suite=extended -m pure $(PURE_FILES)
 	$(PYTEST) $(PARALLEL) --durations=40 --suite=extended -m "not pure" tests
 

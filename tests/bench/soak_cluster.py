@@ -13,6 +13,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 from tests.bench.harness.bench import Bench
@@ -20,7 +21,14 @@ from tests.bench.harness.report import log
 from tests.bench.harness.services import run_seaweedfs
 from tests.support.brokers.cluster import Cluster
 from tests.support.checkers.history.cluster_workload import create_expiring_topic, run_round
-from tests.support.checkers.history.nemesis import FAULT_KINDS, Fault, Nemesis, open_nemesis, plan_steps
+from tests.support.checkers.history.nemesis import (
+    FAULT_KINDS,
+    KINDS_WITHOUT_BUCKET,
+    Fault,
+    Nemesis,
+    open_nemesis,
+    plan_steps,
+)
 from tests.support.clients.raw_client import eventually
 
 LIMITS = {"database_mb": 32, "wal_rows": 100, "partitions": 9, "segments": 100, "objects": 200, "rss_mb": 150}
@@ -58,7 +66,8 @@ def find_orphans(cluster: Cluster) -> set[str]:
 def soak(nemesis: Nemesis, directory: Path, options: argparse.Namespace) -> None:
     """Inject all faults, or raise AssertionError."""
     cluster, rng = nemesis.cluster, random.Random(options.seed)
-    kinds = rng.choices(options.kinds, [FAULT_KINDS[kind].weight for kind in options.kinds], k=options.faults)
+    possible = [kind for kind in options.kinds if cluster.s3 or kind in KINDS_WITHOUT_BUCKET]
+    kinds = rng.choices(possible, [FAULT_KINDS[kind].weight for kind in possible], k=options.faults)
     steps = plan_steps(kinds, rng, max_overlap=options.overlap)
     create_expiring_topic(cluster)
     start_s = time.monotonic()
@@ -85,6 +94,7 @@ def soak(nemesis: Nemesis, directory: Path, options: argparse.Namespace) -> None
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--store", choices=("database", "s3"), default="database", help="default: %(default)s")
     parser.add_argument("--faults", type=int, default=500, help="number of faults (default: %(default)s)")
     parser.add_argument("--minutes", type=float, default=0, help="spread the faults over at least this time")
     parser.add_argument("--seed", type=int, default=random.getrandbits(31), help="fixes the faults (default: random)")
@@ -96,7 +106,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 def check_history(bench: Bench) -> None:
     directory = Path(tempfile.mkdtemp(prefix="odradek-soak-cluster-", dir=bench.options.directory))
     log(f"seed {bench.options.seed}, files in {directory}")
-    with run_seaweedfs(directory) as store, open_nemesis(directory, store.new_location()) as nemesis:
+    with ExitStack() as stack:
+        s3 = stack.enter_context(run_seaweedfs(directory)).new_location() if bench.options.store == "s3" else None
+        nemesis = stack.enter_context(open_nemesis(directory, s3))
         try:
             soak(nemesis, directory, bench.options)
         except Exception as failure:

@@ -11,7 +11,14 @@ import pytest
 from tests.support.brokers.clustered_broker import ClusteredBroker, SecureClusteredBroker
 from tests.support.brokers.log_dirs import log_dirs, new_directories
 from tests.support.brokers.pair import BrokerPair
-from tests.support.brokers.process import BROKER_CLASSES, BrokerProcess, BrokerSwitcher, KafkaProcess, is_cluster_run
+from tests.support.brokers.process import (
+    BROKER_CLASSES,
+    BROKER_KIND,
+    BrokerProcess,
+    BrokerSwitcher,
+    KafkaProcess,
+    is_cluster_run,
+)
 from tests.support.brokers.sample_data import PROPERTIES as FILLED_PROPERTIES
 from tests.support.brokers.sample_data import populate
 from tests.support.brokers.secure_broker import PASSWORDS, SecureBroker
@@ -20,7 +27,6 @@ from tests.support.clients.tool_host import KafkaTools, ToolHost, shared_host
 from tests.support.runner.prerequisites import is_ci
 from tests.support.services import java
 from tests.support.services.postgres import Postgres
-from tests.support.services.seaweedfs import SeaweedFS
 
 BROKER_FIXTURES = {
     *("shared_broker", "broker_factory", "secure_broker", "dedicated_broker", "fast_heartbeat_broker", "scenario")
@@ -40,10 +46,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
 
 
 @pytest.fixture(scope="session", autouse=is_cluster_run())
-def cluster_services(postgres: Postgres, seaweedfs: SeaweedFS) -> None:
+def cluster_services(postgres: Postgres, request: pytest.FixtureRequest) -> None:
     """In a cluster run, start the services that all clusters share."""
-    ClusteredBroker.postgres, ClusteredBroker.seaweedfs = postgres, seaweedfs
-    BROKER_CLASSES["cluster"] = ClusteredBroker
+    ClusteredBroker.postgres = postgres
+    if BROKER_KIND == "cluster-s3":
+        ClusteredBroker.seaweedfs = request.getfixturevalue("seaweedfs")
+    BROKER_CLASSES[BROKER_KIND] = ClusteredBroker
 
 
 @pytest.fixture

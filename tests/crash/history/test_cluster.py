@@ -16,10 +16,9 @@ from tests.support.checkers.history.checker import AnomalyKind, find_anomalies
 from tests.support.checkers.history.cluster_workload import create_expiring_topic, run_round
 from tests.support.checkers.history.journal import Journal, load_history
 from tests.support.checkers.history.logs import read_final_logs
-from tests.support.checkers.history.nemesis import FAULT_KINDS, open_nemesis, plan_steps
+from tests.support.checkers.history.nemesis import FAULT_KINDS, KINDS_WITHOUT_BUCKET, open_nemesis, plan_steps
 from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually
 from tests.support.formats import batches
-from tests.support.services.seaweedfs import S3Location
 
 DISABLE_FENCING = "CREATE OR REPLACE FUNCTION odradek.lock_writer(writer bigint) RETURNS void LANGUAGE sql AS ''"
 BLOCK_HEARTBEATS = """
@@ -42,13 +41,19 @@ HIDE_METADATA = """
 """Keeps the zombie from reading about its successor if a notification arrives during one of its heartbeat attempts."""
 
 
+@pytest.mark.external
 @pytest.mark.timeout(900)
-def test_every_kind_of_fault_leaves_no_anomalies(tmp_path: Path, s3_location: S3Location, rng: random.Random) -> None:
-    with open_nemesis(tmp_path, s3_location) as nemesis:
+@pytest.mark.parametrize("store", ["s3", "database"])
+def test_every_kind_of_fault_leaves_no_anomalies(
+    tmp_path: Path, request: pytest.FixtureRequest, rng: random.Random, store: str
+) -> None:
+    s3 = request.getfixturevalue("s3_location") if store == "s3" else None
+    kinds = list(FAULT_KINDS) if s3 else KINDS_WITHOUT_BUCKET
+    with open_nemesis(tmp_path, s3) as nemesis:
         create_expiring_topic(nemesis.cluster)
-        workload = run_round(nemesis, tmp_path / "round", plan_steps(list(FAULT_KINDS), rng, max_overlap=3))
+        workload = run_round(nemesis, tmp_path / "round", plan_steps(kinds, rng, max_overlap=3))
     print(dict(workload.stats))
-    assert nemesis.stats.keys() == FAULT_KINDS.keys()
+    assert nemesis.stats.keys() == set(kinds)
     assert not nemesis.cluster.logged_errors()
 
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -21,29 +18,14 @@ from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.broker.cluster.schema import check_privileges, list_tables
 from odradek.broker.cluster.startup import check_sessions, open_cluster
 from odradek.broker.cluster.writer import Writer
-from odradek.testing.postgres import USER
 from tests.support.brokers.cluster import TIMEOUT_S
 from tests.support.brokers.process import BrokerFactory
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
-from tests.support.runner.ports import free_port
-from tests.support.runner.prerequisites import require_program
+from tests.support.services.hosted_postgres import Tenant, run_pgbouncer
 from tests.support.services.postgres import Postgres
 
 POSTGRES_URL = "odradek.cluster.postgres.url"
-
-
-class Tenant:
-    """A new database, and a user of the same name who may only connect to it."""
-
-    def __init__(self, postgres: Postgres) -> None:
-        self._postgres = postgres
-        self.name = postgres.create_database()
-        self.url = postgres.url(self.name).replace(USER, self.name)
-        self.administer("CREATE USER {0}; REVOKE ALL ON DATABASE {0} FROM PUBLIC; GRANT CONNECT ON DATABASE {0} TO {0}")
-
-    def administer(self, statement: str) -> list[list[str]]:
-        return self._postgres.query(statement.format(self.name), self.name)
 
 
 async def start(url: str) -> None:
@@ -56,10 +38,9 @@ async def start(url: str) -> None:
 def test_a_schema_is_enough_to_run_and_restore(
     postgres: Postgres, broker_factory: BrokerFactory, tmp_path: Path
 ) -> None:
-    old, new = Tenant(postgres), Tenant(postgres)
+    old, new = Tenant(postgres, has_schema=True), Tenant(postgres, has_schema=True)
     for tenant in (old, new):
         tenant.administer("""
-            CREATE SCHEMA odradek; GRANT USAGE, CREATE ON SCHEMA odradek TO {0};
             REVOKE ALL ON pg_stat_replication, pg_stat_activity FROM PUBLIC;
             REVOKE ALL ON FUNCTION pg_control_system, pg_terminate_backend FROM PUBLIC
         """)
@@ -149,27 +130,10 @@ async def test_listen_is_optional(postgres: Postgres, monkeypatch: pytest.Monkey
         assert await database.heartbeat_connection.fetch_once("SELECT 1", transfer_s=TIMEOUT_S)
 
 
-@contextmanager
-def run_pgbouncer(postgres: Postgres, directory: Path, mode: str) -> Iterator[str]:
-    """Yield the URL of a new database behind PgBouncer."""
-    program = require_program("pgbouncer", "/usr/sbin/pgbouncer", package="pgbouncer")
-    port, config = free_port(), directory / "pgbouncer.ini"
-    (directory / "users").write_text(f'"{USER}" ""\n')
-    config.write_text(
-        f"[databases]\npooled = host=127.0.0.1 port={postgres.port} dbname={postgres.create_database()} user={USER}\n"
-        f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
-        f"auth_type = trust\nauth_file = {directory}/users\npool_mode = {mode}\n"
-    )
-    with subprocess.Popen([program, *(() if os.geteuid() else ("--user", "nobody")), config]) as process:
-        try:
-            eventually(lambda: socket.create_connection(("127.0.0.1", port)).close() is None, timeout_s=TIMEOUT_S)
-            yield f"postgresql://{USER}@127.0.0.1:{port}/pooled"
-        finally:
-            process.kill()
-
-
 async def test_session_pooler_works_and_reports_a_wrong_database(postgres: Postgres, tmp_path: Path) -> None:
-    with run_pgbouncer(postgres, tmp_path, "session") as url:
+    tenant = Tenant(postgres, has_schema=True)
+    with run_pgbouncer(tenant, tmp_path) as port:
+        url = tenant.url_at(port)
         await start(url)
         with pytest.raises(ClusterError, match="no such database"):
             await start(f"{url}2")
@@ -178,11 +142,12 @@ async def test_session_pooler_works_and_reports_a_wrong_database(postgres: Postg
 async def test_transaction_pooler_is_detected_if_another_client_takes_the_session(
     postgres: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    tenant = Tenant(postgres, has_schema=True)
     with (
-        run_pgbouncer(postgres, tmp_path, "transaction") as url,
-        closing(ClusterDatabase(url, Writer(1, 1, lambda _: None))) as database,
+        run_pgbouncer(tenant, tmp_path, "transaction") as port,
+        closing(ClusterDatabase(tenant.url_at(port), Writer(1, 1, lambda _: None))) as database,
     ):
-        other, run = await asyncpg.connect(url), database.catalog_connection.run
+        other, run = await asyncpg.connect(tenant.url_at(port)), database.catalog_connection.run
 
         async def run_after_other_client(action: Any) -> object:
             await other.execute("BEGIN")  # holds the session that was used last
@@ -195,9 +160,9 @@ async def test_transaction_pooler_is_detected_if_another_client_takes_the_sessio
 
 
 def test_transaction_pooler_stops_startup(postgres: Postgres, broker_factory: BrokerFactory, tmp_path: Path) -> None:
-    with run_pgbouncer(postgres, tmp_path, "transaction") as url:
-        properties = {POSTGRES_URL: url, "odradek.object.store.url": (tmp_path / "store").as_uri(), "node.id": "1"}
-        broker = broker_factory(properties, start=False)
+    tenant = Tenant(postgres, has_schema=True)
+    with run_pgbouncer(tenant, tmp_path, "transaction") as port:
+        broker = broker_factory({POSTGRES_URL: tenant.url_at(port), "node.id": "1"}, start=False)
         for _ in range(2):  # the second process finds the prepared statements of the first one
             broker.launch()
             assert broker.wait(timeout_s=TIMEOUT_S) == 1

@@ -1,9 +1,14 @@
-"""Three brokers in the place of one, for running the conformance tests with `ODRADEK_TEST_BROKER=cluster`."""
+"""Three brokers in the place of one, for running the conformance tests with `ODRADEK_TEST_BROKER=cluster`.
+
+They keep their objects in PostgreSQL, or in a bucket with `ODRADEK_TEST_BROKER=cluster-s3`. In both cases, they connect
+as an unprivileged user through PgBouncer.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import cached_property
 from typing import ClassVar
 
@@ -13,6 +18,7 @@ from tests.support.brokers.secure_broker import SecureBroker
 from tests.support.clients.routing_client import RoutingClient
 from tests.support.formats import batches
 from tests.support.runner.ports import free_port
+from tests.support.services.hosted_postgres import Tenant, run_pgbouncer
 from tests.support.services.postgres import Postgres
 from tests.support.services.seaweedfs import SeaweedFS
 
@@ -27,12 +33,20 @@ class ClusteredBroker(BrokerProcess):
     """Has the addresses of node 1. Starting, stopping and killing apply to all nodes, and a kill wipes their disks."""
 
     postgres: ClassVar[Postgres]
-    seaweedfs: ClassVar[SeaweedFS]
+    seaweedfs: ClassVar[SeaweedFS | None] = None
+
+    @cached_property
+    def _services(self) -> ExitStack:
+        return ExitStack()
 
     @cached_property
     def cluster(self) -> Cluster:
         """The brokers, created on first use with the current properties."""
-        cluster = Cluster(self.directory, self.postgres, CLUSTER_PROPERTIES, s3=self.seaweedfs.new_location())
+        s3 = self.seaweedfs.new_location() if self.seaweedfs else None
+        cluster = Cluster(self.directory, self.postgres, CLUSTER_PROPERTIES, s3=s3)
+        tenant = Tenant(self.postgres, cluster.database, has_schema=True)
+        pooler_port = self._services.enter_context(run_pgbouncer(tenant, self.directory))
+        cluster.properties["odradek.cluster.postgres.url"] = tenant.url_at(pooler_port)
         first = cluster[cluster.add(self.properties, environment=self.environment, start=False)]
         first.port, first.http_port = self.port, self.http_port
         own_keys = ("node.id", "listeners", "log.dirs", "odradek.http.listener")
@@ -67,7 +81,8 @@ class ClusteredBroker(BrokerProcess):
         self.cluster.kill(wipe=True)
 
     def close(self) -> None:
-        self.cluster.close()
+        with self._services:
+            self.cluster.close()
 
     def log_text(self, *, all_runs: bool = False) -> str:
         return "".join(node.log_text(all_runs=all_runs) for node in self.nodes)

@@ -1,7 +1,7 @@
 """Runs a real broker process on loopback.
 
 With `ODRADEK_TEST_BROKER=kafka` the tests run against Apache Kafka instead, which verifies that their expectations
-match the reference implementation. With `ODRADEK_TEST_BROKER=cluster` they run against three brokers.
+match the reference implementation. With `ODRADEK_TEST_BROKER=cluster` or `cluster-s3` they run against three brokers.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def is_reference_run() -> bool:
 
 def is_cluster_run() -> bool:
     """Return whether the tests run against three brokers instead of one."""
-    return BROKER_KIND == "cluster"
+    return BROKER_KIND in ("cluster", "cluster-s3")
 
 
 class BrokerProcess:
@@ -365,7 +365,7 @@ BrokerFactory = Callable[..., BrokerProcess]
 BrokerSwitcher = Callable[[type[BrokerProcess]], BrokerProcess]
 
 
-# By ODRADEK_TEST_BROKER. The conformance tests add "cluster" once PostgreSQL and SeaweedFS are running.
+# By ODRADEK_TEST_BROKER. The conformance tests add a cluster once its services are running.
 BROKER_CLASSES = {"odradek": BrokerProcess, "kafka": KafkaProcess}
 
 

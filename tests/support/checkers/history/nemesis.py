@@ -2,6 +2,8 @@
 
 Faults are injected in steps. Those of one step run concurrently, and each repairs its own damage before it returns. One
 broker per step is the *witness*: it is spared by the faults that wait until their victim has been fenced.
+
+Without a bucket, the objects are stored in PostgreSQL, and the brokers connect as an unprivileged user via PgBouncer.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from tests.support.checkers.history.workload import SHORT_GROUP_TIMEOUTS
 from tests.support.clients.raw_client import eventually
 from tests.support.faults.proxies import TcpProxy
 from tests.support.runner.ports import free_port
+from tests.support.services.hosted_postgres import Tenant, run_pgbouncer
 from tests.support.services.postgres import Postgres
 from tests.support.services.seaweedfs import S3Location
 
@@ -102,10 +105,10 @@ class ReplicatedPostgres:
 
 
 class Links(NamedTuple):
-    """The proxies of one broker: to PostgreSQL, to the object store, and from the other brokers."""
+    """The proxies of one broker: to PostgreSQL, to the bucket if there is one, and from the other brokers."""
 
     database: TcpProxy
-    store: TcpProxy
+    store: TcpProxy | None
     peers: TcpProxy
 
 
@@ -138,7 +141,7 @@ class Nemesis:
         stats: The number of injected faults by kind.
     """
 
-    def __init__(self, stack: ExitStack, directory: Path, s3: S3Location, properties: Mapping[str, str]) -> None:
+    def __init__(self, stack: ExitStack, directory: Path, s3: S3Location | None, properties: Mapping[str, str]) -> None:
         self._database = ReplicatedPostgres(stack)
         # Without cached bytecode, most of the time of a run is spent on restarts.
         bytecode = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": sys.pycache_prefix or str(directory / "pyc")}
@@ -147,19 +150,25 @@ class Nemesis:
         self.topic_ids: list[bytes] = []
         self.stats: Counter[str] = Counter()
         self.links: dict[int, Links] = {}
+        user, database_port, pooler_link = USER, cluster.postgres.port, None
+        if s3 is None:
+            user = (tenant := Tenant(cluster.postgres, cluster.database, has_schema=True)).name
+            pooler_link = stack.enter_context(TcpProxy(database_port))
+            database_port = stack.enter_context(run_pgbouncer(tenant, directory, upstream_port=pooler_link.port))
         for node_id in NODE_IDS:
-            ports = (cluster.postgres.port, int(s3.endpoint.rpartition(":")[2]), free_port())
-            links = self.links[node_id] = Links(*(stack.enter_context(TcpProxy(port)) for port in ports))
-            store = s3._replace(endpoint=f"http://127.0.0.1:{links.store.port}")
-            broker = cluster[cluster.add(BROKER_PROPERTIES[node_id], environment=store.environment, start=False)]
+            ports = (database_port, s3 and int(s3.endpoint.rpartition(":")[2]), free_port())
+            links = self.links[node_id] = Links(*(port and stack.enter_context(TcpProxy(port)) for port in ports))
+            variables = s3._replace(endpoint=f"http://127.0.0.1:{links.store.port}").environment if s3 else {}
+            broker = cluster[cluster.add(BROKER_PROPERTIES[node_id], environment=variables, start=False)]
             listeners = f"PLAINTEXT://{broker.bootstrap},PEERS://127.0.0.1:"
             broker.properties |= {
-                "odradek.cluster.postgres.url": f"postgresql://{USER}@127.0.0.1:{links.database.port}/{cluster.database}",
+                "odradek.cluster.postgres.url": f"postgresql://{user}@127.0.0.1:{links.database.port}/{cluster.database}",
                 "listeners": f"{listeners}{links.peers.upstream_port}",
                 "advertised.listeners": f"{listeners}{links.peers.port}",
                 "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,PEERS:PLAINTEXT",
                 "inter.broker.listener.name": "PEERS",
             }
+        self._primary_links = [pooler_link] if pooler_link else [links.database for links in self.links.values()]
         stack.callback(cluster.close)
         cluster.start()
 
@@ -292,8 +301,8 @@ class Nemesis:
         time.sleep(rng.uniform(0.2, 2))
         self._database.promote()
         self.cluster.postgres = self._database.primary
-        for links in self.links.values():
-            links.database.upstream_port = self._database.primary.port
+        for link in self._primary_links:
+            link.upstream_port = self._database.primary.port
         self._database.rebuild_standby()
 
     def destroy(self) -> None:
@@ -332,6 +341,7 @@ FAULT_KINDS = {
     "crash-database": FaultKind(Nemesis.crash_database, "all", ("database server",), 2),
     "promote-standby": FaultKind(Nemesis.promote_standby, "all", ("database server",), 2),
 }
+KINDS_WITHOUT_BUCKET = [kind for kind in FAULT_KINDS if kind != "cut-store"]
 
 
 def plan_steps(kinds: Sequence[str], rng: random.Random, *, max_overlap: int) -> list[list[Fault]]:
@@ -354,7 +364,9 @@ def plan_steps(kinds: Sequence[str], rng: random.Random, *, max_overlap: int) ->
 
 
 @contextmanager
-def open_nemesis(directory: Path, s3: S3Location, properties: Mapping[str, str] = PROPERTIES) -> Iterator[Nemesis]:
+def open_nemesis(
+    directory: Path, s3: S3Location | None, properties: Mapping[str, str] = PROPERTIES
+) -> Iterator[Nemesis]:
     """Start PostgreSQL, its standby and three brokers, and stop them on exit."""
     with ExitStack() as stack:
         yield Nemesis(stack, directory, s3, properties)

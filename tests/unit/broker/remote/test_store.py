@@ -1,9 +1,9 @@
-"""The contract of ObjectStore, on a directory, a real S3 server and a cluster's database."""
+"""The contract of ObjectStore, on a directory, a real S3 server and a cluster's database with an unprivileged user."""
 
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from odradek.config.views import ClusterConfig
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
 from odradek.storage.remote.layout import CLUSTER_KEY
 from odradek.storage.remote.metadata import ObjectRange
+from tests.support.services.hosted_postgres import Tenant, run_pgbouncer
 from tests.support.services.seaweedfs import use_environment
 
 MIB = 1 << 20
@@ -29,7 +30,9 @@ OpenStore = Callable[..., ObjectStore]
 """Returns another client of the same store. Takes the arguments of ObjectStore after the URL."""
 
 
-@pytest.fixture(params=["file", *(pytest.param(kind, marks=pytest.mark.external) for kind in ("s3", "database"))])
+@pytest.fixture(
+    params=["file", *(pytest.param(kind, marks=pytest.mark.external) for kind in ("s3", "database", "pgbouncer"))]
+)
 async def open_store(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[OpenStore]:
@@ -40,9 +43,9 @@ async def open_store(
         use_environment(monkeypatch, location.environment)
         yield partial(ObjectStore, location.url)
     else:
-        postgres = request.getfixturevalue("postgres")
-        url = postgres.url(postgres.create_database())
-        with closing(ClusterDatabase(url, Writer(1, 1, lambda _: None))) as database:
+        tenant = Tenant(request.getfixturevalue("postgres"), has_schema=True)
+        server = run_pgbouncer(tenant, tmp_path) if request.param == "pgbouncer" else nullcontext(tenant.postgres.port)
+        with server as port, closing(ClusterDatabase(tenant.url_at(port), Writer(1, 1, lambda _: None))) as database:
             await ensure_schema(database.metadata_connection, "cluster")
             yield partial(create_store, ClusterConfig(), database)
 
