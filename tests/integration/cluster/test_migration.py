@@ -55,7 +55,7 @@ def migrate(
         action,
         broker.properties_path,
     ]
-    command += [f"--override={key}={cluster.properties[key]}" for key in urls]
+    command += [f"--override={key}={cluster.properties[key]}" for key in urls if key in cluster.properties]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=240, check=False)
 
 
