@@ -309,5 +309,5 @@ class MirrorLogs:
 def _abort_transactions(partition: Partition) -> None:
     transactions = partition.log.transactions
     if markers := transactions.build_abort_markers(transactions.list_open(), partition.leader_epoch):
-        partition.append_copied(b"".join(markers))
+        partition.append_copied(b"".join(markers), are_markers=True)
         logger.info("aborted mirrored transactions partition=%s count=%d", partition.tp, len(markers))

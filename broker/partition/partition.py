@@ -401,16 +401,17 @@ class Partition:
         if wal is not None and (message := wal.check_append(is_from_client)) is not None:
             raise NotEnoughReplicas(message)
 
-    def append_copied(self, batches: Buffer) -> None:
+    def append_copied(self, batches: Buffer, *, are_markers: bool = False) -> None:
         """Append to a mirror topic, keeping the offsets and leader epochs. Blocks and raises like `append`.
 
         Args:
             batches: Complete batches with checked headers, whose offsets fit into one segment.
+            are_markers: Whether they are transaction markers, which a size limit does not reject.
         """
         log, admission = self.log, self.admission
         if not self.is_leader or self.failure is not None or admission.is_replacing_log or not self._is_mirrored:
             raise NotLeader(self.leader_id, self.leader_epoch)
-        self._ensure_available(is_from_client=True, acks=1)
+        self._ensure_available(is_from_client=not are_markers, acks=1)
         start_offset = log.log_end_offset  # the append includes any gap before its first batch
         try:
             log.append(batches, leader_epoch=-1, origin=AppendOrigin.REPLICATION)

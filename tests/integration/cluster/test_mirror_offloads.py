@@ -7,14 +7,16 @@ import pytest
 from odradek.broker.cluster.catalog.compaction import CompactionUploader
 from odradek.broker.cluster.catalog.hydration import LogHydrator
 from odradek.broker.cluster.catalog.merge import SegmentMerger
+from odradek.broker.cluster.wal.log import WriteAheadLog
 from odradek.broker.mirror.log import MirrorLogs
+from odradek.broker.partition.errors import NotEnoughReplicas
 from odradek.storage.log.hydration import needs_hydration
 from tests.integration.cluster.test_offloads import CACHE, TakeOver, object_wal, take_over
 from tests.support.formats.mirror_batches import sparse_log
 from tests.support.harnesses.partition_host import NODE_ID
 from tests.support.runner.sweeps import sized
 from tests.support.sim.compaction import clean
-from tests.support.sim.logs import read_all
+from tests.support.sim.logs import batch, read_all
 
 __all__ = ["object_wal", "take_over"]
 
@@ -52,6 +54,21 @@ async def test_gaps_survive_replay_offload_and_hydration(take_over: TakeOver, se
     while needs_hydration(log):
         await LogHydrator(node.context).prepend_segment(log)
     assert read_all(log) == expected
+
+
+async def test_a_mirror_can_be_sealed_at_the_size_limit(take_over: TakeOver) -> None:
+    node, limit_errors = await take_over(), []
+    await node.wal.close()
+    node.wal = WriteAheadLog(node.context, lambda: None, lambda: next(iter(limit_errors), None))
+    node.wal.start()
+    partition, logs = (await node.open(config=replace(CACHE, mirror_name="m"))).partition, MirrorLogs(node.host.manager)
+    opened = batch(producer_id=1, producer_epoch=0, base_sequence=0, is_transactional=True)
+    logs.append(partition, memoryview(opened), next_producer_id=100)
+    limit_errors.append("the limit is reached")
+    with pytest.raises(NotEnoughReplicas):
+        partition.append_copied(batch(base_offset=partition.log.log_end_offset))
+    assert await logs.seal([partition]) == {partition: partition.log.log_end_offset}
+    assert not partition.log.transactions.list_open()
 
 
 @pytest.mark.usefixtures("object_wal")
