@@ -130,7 +130,7 @@ async def upload_segments(
         await context.executors.run(Pool.BACKGROUND, partial(_locate, entries))
     _raise_errors(entries)
     with ExitStack() as reservations:
-        groups = _group([entry for entry in entries if entry.error is None], get_large_segment_bytes(context.config))
+        groups = _group([entry for entry in entries if entry.error is None], context.config)
         packs = [_Pack(reservations.enter_context(context.writer.new_object("packs")), group) for group in groups]
         await _upload_packs(context, packs, is_urgent)
         yield UploadedPacks(
@@ -170,11 +170,19 @@ def _raise_errors(entries: Sequence[_Entry]) -> None:
             raise entry.error
 
 
-def _group(entries: Sequence[_Entry], large_bytes: int) -> list[list[_Entry]]:
+def _group(entries: Sequence[_Entry], config: ClusterConfig) -> list[list[_Entry]]:
+    """Divide segments into packs.
+
+    One retained segment keeps its whole pack. In the database, where space costs more than requests, a shared pack is
+    therefore small and holds only one topic.
+    """
     large: list[list[_Entry]] = []
     shared: list[list[_Entry]] = []
     linked = [entry for entry in entries if entry.source.batches.locations]
-    shared_bytes = 0
+    large_bytes, is_per_topic = get_large_segment_bytes(config), config.is_store_in_database
+    shared_bytes, max_shared_bytes = 0, large_bytes if is_per_topic else MAX_SHARED_PACK_BYTES
+    if is_per_topic:
+        entries = sorted(entries, key=lambda entry: entry.source.partition.topic_id)
     for entry in entries:
         size = entry.source.batches.size
         if entry.source.batches.locations:
@@ -182,7 +190,11 @@ def _group(entries: Sequence[_Entry], large_bytes: int) -> list[list[_Entry]]:
         if size >= large_bytes or entry.source.needs_own_pack:
             large.append([entry])
             continue
-        if not shared or shared_bytes + size > MAX_SHARED_PACK_BYTES:
+        if (
+            not shared
+            or shared_bytes + size > max_shared_bytes
+            or (is_per_topic and shared[-1][0].source.partition.topic_id != entry.source.partition.topic_id)
+        ):
             shared.append([])
             shared_bytes = 0
         shared[-1].append(entry)

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -161,6 +162,21 @@ def test_the_size_limit_rejects_only_producers(cluster_factory: ClusterFactory) 
         small.flush()
     small.check(cluster.bootstrap)
     assert read_status(cluster[1], "database")[0] == "ok" and MAX_BYTES not in read_status(cluster[1], "problem")[1]
+
+
+def test_a_quiet_topic_does_not_keep_the_space_of_a_deleted_one(cluster_factory: ClusterFactory) -> None:
+    cluster = cluster_factory(PROPERTIES | {"odradek.cluster.offload.interval.ms": "3600000"}, size=1)
+    busy, quiet = Load(cluster, "busy", 4), Load(cluster, "quiet")
+    for load, count in ((busy, 8), (quiet, 1)):
+        load.send(count, MIB // 16 if load is busy else 100)
+        load.flush()
+    cluster.restart(1)  # offloads both topics together
+    stored_bytes = partial(query_number, cluster, "SELECT sum(size) FROM odradek.stored_objects WHERE key ~ '^packs'")
+    assert stored_bytes() > MIB // 2
+    with cluster.connect() as client:
+        client.delete_topic("busy")
+    eventually(lambda: stored_bytes() < 10_000, timeout_s=TIMEOUT_S, interval_s=0.2)
+    quiet.check(cluster.bootstrap)
 
 
 def test_status_reports_the_archiving_of_postgres(own_postgres: Postgres, cluster_factory: ClusterFactory) -> None:
