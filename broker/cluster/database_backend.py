@@ -10,8 +10,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
-import asyncpg
-
 from odradek.broker.cluster.connection import DEFAULT_TIMEOUT_S, DatabaseConnection, Row
 from odradek.broker.cluster.database import OPERATION_TIMEOUT_S, ClusterDatabase
 from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable, PreconditionFailed
@@ -134,13 +132,6 @@ class _Pool:
         self, query: str, *arguments: object, transfer_bytes: int = 0, timeout_s: float = DEFAULT_TIMEOUT_S
     ) -> list[Row]:
         """Return the rows of one attempt at `query`, or raise RemoteStorageError."""
-
-        async def run(session: asyncpg.Connection) -> list[Row]:
-            try:
-                return list(await session.fetch(query, *arguments))
-            except asyncpg.UndefinedTableError:  # like a bucket without cluster.json, a new database has no objects
-                return []
-
         try:
             async with timeout(QUEUE_TIMEOUT_S):
                 await self._idle_count.acquire()
@@ -148,7 +139,9 @@ class _Pool:
             raise RemoteStorageError("PostgreSQL has not completed the earlier requests in time") from None
         connection, transfer_s = self._idle.pop(0), transfer_bytes / MIN_BYTES_PER_SECOND
         try:
-            return await connection.run(run, timeout_s=timeout_s + transfer_s, transfer_s=transfer_s)
+            return await connection.fetch_once(
+                query, *arguments, timeout_s=timeout_s + transfer_s, transfer_s=transfer_s
+            )
         except (DatabaseUnavailable, PreconditionFailed) as error:
             raise RemoteStorageError(str(error)) from None
         except ClusterError as error:

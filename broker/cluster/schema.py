@@ -152,8 +152,8 @@ async def check_store_kind(session: asyncpg.Connection, *, is_store_in_database:
             advice = (
                 "an object store, but odradek.object.store.url is not set; set it to the URL of the cluster's store"
                 if is_store_in_database
-                else "its database, but odradek.object.store.url is set; remove that setting. To move to a bucket, "
-                "use `odradek cluster export` and `odradek cluster import`"
+                else "its database, but odradek.object.store.url is set; remove that setting, or override it with an "
+                "empty value"
             )
             raise ClusterError(f"cluster {row['cluster_id']} keeps its records in {advice}")
 

@@ -160,7 +160,7 @@ class ClusterMode:
             self.clock,
         )
         self.database_usage = DatabaseUsageMonitor(
-            database.catalog_connection,
+            database.store_read_connections[0],
             lambda: runtime.dynamic_config.resolver(self.controller.image).get(MAX_BYTES_KEY),
         )
         self.wal = WriteAheadLog(context, lambda: self.offloader.request(), lambda: self.database_usage.limit_error)

@@ -39,6 +39,7 @@ from odradek.broker.tools.cluster.session import (
     MigrationError,
     MigrationSummary,
     begin_import,
+    check_config,
     complete_import,
     connect,
     read_cluster,
@@ -103,9 +104,12 @@ class ClusterImport:
         """Fail before the long verification if possible. Return False if the import is already complete."""
         source, cluster_id = self._source, self._source.image.cluster_id
         async with connect(self._resolver) as context:
-            if (owner := await context.store.get_owner()) not in (None, cluster_id):
+            # A store in the database does not exist before the schema, and cannot belong to another cluster.
+            owner = None if context.config.is_store_in_database else await context.store.get_owner()
+            if owner not in (None, cluster_id):
                 raise MigrationError(f"{context.store.url} belongs to cluster {owner}, not to {cluster_id}")
             await ensure_schema(context.database.metadata_connection, cluster_id, is_active=False)
+            await check_config(context)
             cluster = await read_cluster(context.database)
             has_history = bool(
                 owner and (await read_store_time(context.store) or await list_generations(context.store))

@@ -342,7 +342,7 @@ class Problem(Enum):
     STORE_UNAVAILABLE = ProblemType(
         _ERROR,
         "ObjectStoreUnavailable",
-        "Check the network, the credentials and the bucket. The broker recovers by itself.",
+        "Check the network, the credentials, and the bucket or PostgreSQL. The broker recovers by itself.",
         "Requests to the object store fail, so remote records are unreadable and local data piles up.",
     )
     STORE_FENCED = ProblemType(
