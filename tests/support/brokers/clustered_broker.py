@@ -10,11 +10,12 @@ import re
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import cached_property
+from pathlib import Path
 from typing import ClassVar
 
 from tests.support.brokers.cluster import Cluster
 from tests.support.brokers.process import BrokerProcess
-from tests.support.brokers.secure_broker import SecureBroker
+from tests.support.brokers.secure_broker import PASSWORDS, SecureBroker
 from tests.support.clients.routing_client import RoutingClient
 from tests.support.formats import batches
 from tests.support.runner.ports import free_port
@@ -89,4 +90,16 @@ class ClusteredBroker(BrokerProcess):
 
 
 class SecureClusteredBroker(ClusteredBroker, SecureBroker):
-    """Three brokers with the listeners, users and ACLs of SecureBroker."""
+    """Three brokers with the listeners, users and ACLs of SecureBroker. They log in to each other as admin."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        key, login = (
+            "listener.name.sasl_plaintext.plain.sasl.jaas.config",
+            f'username=admin password="{PASSWORDS["admin"]}"',
+        )
+        self.properties |= {
+            "inter.broker.listener.name": "SASL_PLAINTEXT",
+            "sasl.mechanism.inter.broker.protocol": "PLAIN",
+            key: self.properties[key].replace(" required ", f" required {login} "),
+        }

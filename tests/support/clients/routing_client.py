@@ -46,6 +46,8 @@ class RoutingClient(RawClient):
     def request(self, api: str, version: int, /, **values: Any) -> Struct:
         if api in _PARTITION_FIELDS:
             return eventually(partial(self._request_from_leader, api, version, values), timeout_s=TIMEOUT_S)
+        if api == "describe_groups" and len(groups := values["groups"]) == 1:
+            return self._request_from(self.find_coordinator(groups[0], GROUP_KEY), api, version, values)
         for field, key_type in _COORDINATOR_FIELDS.items():
             if values.get(field):
                 coordinator = self.find_coordinator(values[field], key_type)
