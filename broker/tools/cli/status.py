@@ -44,7 +44,8 @@ CHECKED_PROBLEMS = (*CERTIFICATE_PROBLEMS, "disk_fills_soon")
 NEXT_STEPS = {
     "backed up": "See the guide “Back up and restore”. If you use the timer, read `sudo journalctl -u odradek-backup`.",
     "certificate": "Renew it with `odradek init DIR --renew`, or replace the keystore. No restart is needed.",
-    "database": "Reduce retention, delete topics, or raise odradek.cluster.postgres.max.bytes.",
+    "database": "Raise odradek.cluster.postgres.max.bytes with `odradek configs alter`, or reduce retention. Deleted "
+    "records count for about two more minutes.",
     "secured": "See the guide “Run in production”.",
 }
 CONNECTION_STEPS = {
@@ -138,7 +139,7 @@ class _Report:
             self._overview = self._fetch_overview()
         except ClientError as error:
             detail = f"The other checks need the console{self._url and ' at '}{self._url}: {error}"
-            return [reachable, Check("console", Level.WARNING, detail)]
+            return [reachable, Check("console", Level.WARNING, detail, "If it has another address, pass --url.")]
         checks = [reachable]
         for name, check in (
             ("durable", self._check_durability),
@@ -162,7 +163,7 @@ class _Report:
             next_step = f"{issue['next_step']} {issue['command']}".strip()
             if issue["kind"] not in CHECKED_PROBLEMS or issue["node_id"] is not None:
                 checks.append(Check("problem", Level[issue["level"].upper()], issue["message"], next_step))
-        return checks
+        return list(dict.fromkeys(checks))  # several brokers can report the same problem
 
     def _get(self, path: str) -> ClientResponse:
         config = self._client.config
@@ -328,13 +329,14 @@ class _Report:
         return Level.UNKNOWN, text, "See the guide “Back up and restore a cluster”."
 
     def _check_database_size(self) -> Result:
+        if not self._overview["cluster"]["is_database_available"]:
+            return Level.UNKNOWN, "Its size cannot be measured.", "See the problems below."
         usage = self._database
         stored_bytes, growth_bytes, max_bytes = usage["stored_bytes"], usage["growth_bytes"], usage["max_bytes"]
-        text = (
-            f"It stores {format_bytes(stored_bytes)}, {format_bytes(abs(growth_bytes))} "
-            f"{'less' if growth_bytes < 0 else 'more'} than {format_duration(usage['growth_seconds'])} ago. "
-            f"Its tables take {format_bytes(usage['table_bytes'])}."
-        )
+        text = f"It stores {format_bytes(stored_bytes)}, and its tables take {format_bytes(usage['table_bytes'])}."
+        if growth_bytes:
+            change = f"{'grown' if growth_bytes > 0 else 'shrunk'} by {format_bytes(abs(growth_bytes))}"
+            text += f" The stored data has {change} in the last {format_duration(usage['growth_seconds'])}."
         if max_bytes is None:
             return Level.OK, f"{text} There is no limit, and the broker cannot see PostgreSQL's free space."
         level = Level.WARNING if stored_bytes >= MAX_SPACE_FRACTION * max_bytes else Level.OK

@@ -151,6 +151,7 @@ def test_the_size_limit_rejects_only_producers(cluster_factory: ClusterFactory) 
             assert re.search(r"Stored in PostgreSQL.*>4(\.\d+)?\sMiB<.*>3(\.0+)?\sMiB<", page, re.S)
             level, text = read_status(broker, "database")
             assert level == "warning" and re.search(r"stores 4(\.\d+)?\sMiB.*stores 3(\.0+)?\sMiB", text), text
+            assert re.search(r"grown by 4(\.\d+)?\sMiB", text), text
             assert MAX_BYTES in read_status(broker, "problem")[1]
         level, text = read_status(cluster[1], "backed up")
         assert level == "unknown" and "archiving is off" in text
