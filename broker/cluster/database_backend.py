@@ -20,6 +20,8 @@ from odradek.storage.errors import RemoteObjectMissing, RemoteStorageError
 
 PART_BYTES: Final = 1 << 20
 """The largest part. A commit of the WAL may have to wait until PostgreSQL has flushed the parts in flight."""
+PIECE_BYTES: Final = 64 << 10
+"""Limits a row of a read. PostgreSQL gets the memory for larger values from the kernel each time, which is slow."""
 MAX_DELETED_BYTES: Final = 16 << 20
 """Limits one deletion, unless it is of a single object. PostgreSQL may log every page that a deletion changes."""
 KEYS_PER_PAGE = 1_000
@@ -27,18 +29,16 @@ QUEUE_TIMEOUT_S: Final = 30.0
 MIN_BYTES_PER_SECOND: Final = 250_000
 """A slower transfer counts as a silent connection."""
 
-_PARTS: Final = f"""
-    FROM odradek.object_parts p
-    WHERE p.upload_id = o.upload_id AND start_position > $2::bigint - {PART_BYTES} AND start_position < $3::bigint
-    ORDER BY start_position
-"""
 _READ: Final = f"""
-    SELECT size, ARRAY(SELECT greatest(start_position - $2, 0) {_PARTS}), ARRAY(
-        SELECT substring(data FROM greatest($2 - start_position, 0)::integer + 1
-            FOR least($3 - greatest($2, start_position), {PART_BYTES})::integer) {_PARTS}
-    ) FROM odradek.stored_objects o WHERE key = $1
+    SELECT size, piece.* FROM odradek.stored_objects o LEFT JOIN LATERAL (
+        SELECT at - $2,
+            substring(data FROM (at - start_position + 1)::integer FOR least($3 - at, {PIECE_BYTES})::integer)
+        FROM odradek.object_parts p, generate_series(
+            greatest($2, start_position), least($3, start_position + octet_length(data)) - 1, {PIECE_BYTES}) at
+        WHERE p.upload_id = o.upload_id AND start_position > $2::bigint - {PART_BYTES} AND start_position < $3::bigint
+    ) piece ON true WHERE key = $1
 """
-"""Returns an object's size, and the pieces from position $2 up to position $3 with their positions in that range."""
+"""Returns an object's size with each piece from position $2 up to position $3, and its position in that range."""
 _LIST: Final = """
     SELECT key, size, (extract(epoch FROM modified_at) * 1000)::bigint FROM odradek.stored_objects
     WHERE key > $1 AND key < $2 ORDER BY key LIMIT $3
@@ -98,15 +98,14 @@ class DatabaseBackend:
 
     async def _read(self, key: str, start: int, end: int, *, expected_bytes: int) -> tuple[int, bytes]:
         """Return an object's size, and its bytes in the range [start, end)."""
-        for size, positions, pieces in await self._readers.fetch(_READ, key, start, end, transfer_bytes=expected_bytes):
-            if sum(map(len, pieces)) >= (length := min(size, end) - start):
-                return size, b"".join(pieces)
+        if not (rows := await self._readers.fetch(_READ, key, start, end, transfer_bytes=expected_bytes)):
+            raise RemoteObjectMissing("no such row")
+        size, pieces, length = rows[0]["size"], [], 0
+        for position, piece in sorted((position, piece) for _, position, piece in rows if piece):
             # A lost part reads as zeros, which checksums reject. A repair can then still find the later parts.
-            data = bytearray(length)
-            for position, piece in zip(positions, pieces, strict=True):
-                data[position : position + len(piece)] = piece
-            return size, bytes(data)
-        raise RemoteObjectMissing("no such row")
+            pieces += bytes(position - length), piece
+            length = position + len(piece)
+        return size, b"".join(filter(None, pieces))
 
     async def _delete_where(self, condition: str, argument: object) -> None:
         """Delete the uploads that meet a condition with the parameter $1, in transactions of limited size."""

@@ -264,10 +264,8 @@ class Offloader:
         for capture in captures:
             if self._is_owned(owned := capture.owned):
                 chunks = self._wal.get_stored_chunks(owned.partition, owned.offloaded_offset)
-                log = owned.partition.log
-                planned += (
-                    [link_segment(source, chunks, log) for source in capture.planned] if chunks else capture.planned
-                )
+                link = partial(link_segment, chunks=chunks, log=owned.partition.log, config=self._context.config)
+                planned += map(link, capture.planned) if chunks else capture.planned
 
         def is_urgent() -> bool:
             return not is_periodic or self._is_urgent or self._wal.is_half_full

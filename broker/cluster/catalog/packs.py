@@ -37,6 +37,7 @@ LARGE_DATABASE_SEGMENT_BYTES: Final = 1024 * 1024
 """The same for a store in the database, where a request costs little, but each merge adds to PostgreSQL's own WAL."""
 MIN_LINKED_CHUNK_BYTES: Final = 512 * 1024
 """The mean chunk size from which a large segment is linked. Reading it takes one request per chunk."""
+MIN_LINKED_DATABASE_CHUNK_BYTES: Final = 64 * 1024
 MAX_SHARED_PACK_BYTES: Final = 16 * 1024 * 1024
 MAX_CACHED_PACK_BYTES: Final = 4 * 1024 * 1024
 """Limits the batches of a pack that is copied to the `PackCache`, so that bulk traffic is not written twice."""
@@ -88,7 +89,9 @@ def plan_segments(
     return [PlannedSegment(partition, batches, aborted_txns) for batches, aborted_txns in uploads]
 
 
-def link_segment(source: PlannedSegment, chunks: Sequence[StoredChunk], log: PartitionLog) -> PlannedSegment:
+def link_segment(
+    source: PlannedSegment, chunks: Sequence[StoredChunk], log: PartitionLog, config: ClusterConfig
+) -> PlannedSegment:
     """Return a linked segment in place of `source` if it is large and consists of some of `chunks`, or else `source`.
 
     Args:
@@ -98,8 +101,9 @@ def link_segment(source: PlannedSegment, chunks: Sequence[StoredChunk], log: Par
     offsets = source.batches.offsets
     first, end = (bisect_left(chunks, offset, key=lambda chunk: chunk.offsets.start_offset) for offset in offsets)
     chunks = chunks[first:end]
+    min_chunk_bytes = MIN_LINKED_DATABASE_CHUNK_BYTES if config.is_store_in_database else MIN_LINKED_CHUNK_BYTES
     if (
-        sum(chunk.size for chunk in chunks) < max(LARGE_SEGMENT_BYTES, MIN_LINKED_CHUNK_BYTES * len(chunks))
+        sum(chunk.size for chunk in chunks) < max(get_large_segment_bytes(config), min_chunk_bytes * len(chunks))
         or chunks[-1].offsets.end_offset != offsets.end_offset
         or sum(len(range(*chunk.offsets)) for chunk in chunks) != len(range(*offsets))
         or max(chunk.max_timestamp for chunk in chunks) < 0
