@@ -1,7 +1,7 @@
 """Compares a cluster that keeps its objects in PostgreSQL with the same cluster on a directory.
 
 Three brokers, PostgreSQL with its default settings and the clients share this machine. All values are incompressible.
-The part `standby` repeats `local` with a synchronous standby, and a proxy that adds 2 ms to each reply of PostgreSQL.
+The parts `*-standby` use a synchronous standby, and a proxy that adds 2 ms to each reply of PostgreSQL.
 A cold read follows a move of the partitions, so no broker has a copy, but the page cache may. The part `large` needs
 zstd, and 2.5 times --gb of space in TMPDIR.
 """
@@ -12,15 +12,16 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from odradek.testing.postgres import USER
 from tests.bench import cluster as suite
 from tests.bench.cluster import BATCH_RECORDS, NODE_IDS, TIMEOUT_S
-from tests.bench.harness import generators
+from tests.bench.harness import generators, machine
 from tests.bench.harness.bench import Bench, take_turns
 from tests.bench.harness.brokers import connect
 from tests.bench.harness.cloud import POSTGRES_REPLY_MS
@@ -48,6 +49,15 @@ SHORT_TIMERS = {
     "odradek.cluster.object.deletion.delay.ms": "1000",
 }
 SMALL_CACHE = {"log.local.retention.bytes": "1", "log.segment.bytes": str(64 << 20)}
+LABELS = {False: "local", True: "with a standby"}
+
+
+class Measure(NamedTuple):
+    """A row of the report."""
+
+    name: str
+    unit: str
+    target: str = ""
 
 
 class Server(NamedTuple):
@@ -149,42 +159,41 @@ def read_cold(cluster: Cluster) -> float:
     return sum(report["bytes"] for report in reports) / 1e6 / max(report["seconds"] for report in reports)
 
 
-def compare(bench: Bench, label: str, *, has_standby: bool) -> None:
-    def measure_paced(has_file_store: bool) -> dict[str, float]:
-        with run_cluster(bench, server, has_file_store=has_file_store) as cluster, start_paced(cluster) as produce:
-            produce(1)
-            start_lsn, seconds = read_number(cluster, "pg_current_wal_lsn() - '0/0'"), PACED_S * bench.scale
-            report = produce(seconds)
-            cluster.close()  # offloads the rest
-            wal_bytes = read_number(cluster, "pg_current_wal_lsn() - '0/0'") - start_lsn
-            return {**report, "wal": wal_bytes / (PACED_MB_PER_S * 1e6 * seconds)}
-
-    def measure_saturated(has_file_store: bool) -> dict[str, float]:
-        with run_cluster(bench, server, has_file_store=has_file_store) as cluster:
-            with start_saturating(bench, cluster) as load:
-                size_mb, seconds = load(SATURATED_S * bench.scale)
-            return {"rate": size_mb / seconds, "read": read_cold(cluster)}
-
-    rows = {
-        measure_paced: [
-            (f"Produce p50 at {PACED_MB_PER_S} MB/s", "p50", "ms", "ratio <= 1.2, aim 1"),
-            (f"Produce p99 at {PACED_MB_PER_S} MB/s", "p99", "ms", ""),
-            ("PostgreSQL's WAL per byte of data", "wal", "", "<= 2.8, aim 2.2"),
-        ],
-        measure_saturated: [
-            ("Highest rate", "rate", "MB/s", "ratio >= 0.35, aim 0.6"),
-            ("Cold read", "read", "MB/s", "ratio >= 0.45, aim 0.8"),
-        ],
+def measure_paced(bench: Bench, server: Server, has_file_store: bool) -> dict[Measure, float]:
+    with run_cluster(bench, server, has_file_store=has_file_store) as cluster, start_paced(cluster) as produce:
+        produce(1)
+        start_lsn, seconds = read_number(cluster, "pg_current_wal_lsn() - '0/0'"), PACED_S * bench.scale
+        report = produce(seconds)
+        cluster.close()  # offloads the rest
+        wal_mb = (read_number(cluster, "pg_current_wal_lsn() - '0/0'") - start_lsn) / 1e6
+    return {
+        Measure(f"Produce p50 at {PACED_MB_PER_S} MB/s", "ms", "ratio <= 1.2, aim 1"): report["p50"],
+        Measure(f"Produce p99 at {PACED_MB_PER_S} MB/s", "ms"): report["p99"],
+        Measure("PostgreSQL's WAL per byte of data", "", "<= 2.8, aim 2.2"): wal_mb / (PACED_MB_PER_S * seconds),
     }
-    with run_server(has_standby=has_standby) as server:
-        for measure, names in rows.items():
-            ours, theirs = take_turns((False, True), bench.rounds, measure)
-            for name, key, unit, target in names:
-                samples, reference = ([report[key] for report in side] for side in (ours, theirs))
-                bench.add(f"{name}, {label} : a directory", unit, samples, target, reference=reference)
 
 
-def run_size(bench: Bench, label: str, *, has_standby: bool) -> None:
+def measure_saturated(bench: Bench, server: Server, has_file_store: bool) -> dict[Measure, float]:
+    with run_cluster(bench, server, has_file_store=has_file_store) as cluster:
+        with start_saturating(bench, cluster) as load:
+            size_mb, seconds = load(SATURATED_S * bench.scale)
+        return {
+            Measure("Highest rate", "MB/s", "ratio >= 0.35, aim 0.6"): size_mb / seconds,
+            Measure("Cold read", "MB/s", "ratio >= 0.45, aim 0.8"): read_cold(cluster),
+        }
+
+
+def compare(bench: Bench, measure: Callable[[Bench, Server, bool], dict[Measure, float]], *, has_standby: bool) -> None:
+    with machine.keep_free_memory_backed(bench.scale), run_server(has_standby=has_standby) as server:
+        ours, theirs = take_turns((False, True), bench.rounds, partial(measure, bench, server))
+    for key in ours[0]:
+        samples, reference = ([report[key] for report in side] for side in (ours, theirs))
+        bench.add(
+            f"{key.name}, {LABELS[has_standby]} : a directory", key.unit, samples, key.target, reference=reference
+        )
+
+
+def run_size(bench: Bench, *, has_standby: bool) -> None:
     """Sample the database's size after each retention period. All timers, including autovacuum's, are a second."""
     retention_s, sizes = RETENTION_S * bench.scale, []
     with (
@@ -196,7 +205,7 @@ def run_size(bench: Bench, label: str, *, has_standby: bool) -> None:
             produce(retention_s)
             sizes.append(read_number(cluster, "pg_database_size(current_database())") / 1e6)
     log(f"database size after each period: {', '.join(f'{size:.0f}' for size in sizes)} MB")
-    name, retained_mb = f"Database size, {label}", PACED_MB_PER_S * retention_s
+    name, retained_mb = f"Database size, {LABELS[has_standby]}", PACED_MB_PER_S * retention_s
     bench.add(f"{name} : retained data", "MB", sizes[-1], "ratio <= 2, aim 1.3", reference=retained_mb)
     bench.add(f"{name} : halfway", "MB", sizes[-1], "ratio 1", reference=sizes[RETENTION_PERIODS // 2 - 1])
 
@@ -248,9 +257,11 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 PARTS = {
-    "local": lambda bench: compare(bench, "local", has_standby=False),
-    "standby": lambda bench: compare(bench, "with a standby", has_standby=True),
-    "size-local": lambda bench: run_size(bench, "local", has_standby=False),
-    "size-standby": lambda bench: run_size(bench, "with a standby", has_standby=True),
+    "paced-local": partial(compare, measure=measure_paced, has_standby=False),
+    "paced-standby": partial(compare, measure=measure_paced, has_standby=True),
+    "saturated-local": partial(compare, measure=measure_saturated, has_standby=False),
+    "saturated-standby": partial(compare, measure=measure_saturated, has_standby=True),
+    "size-local": partial(run_size, has_standby=False),
+    "size-standby": partial(run_size, has_standby=True),
     "large": run_large,
 }
