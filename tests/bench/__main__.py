@@ -52,7 +52,7 @@ SUITES = {
     "tiered": Suite("tiered", "tiered storage on SeaweedFS (10 minutes, 12 GiB)", "seaweedfs loadgen", rounds=3),
     "cluster": Suite("cluster", "against three Kafka nodes (20 minutes, 30 GiB)", "jvm seaweedfs loadgen", rounds=2),
     "database-store": Suite(
-        "database_store", "PostgreSQL as the store, against a directory (45 minutes, 50 GB)", "loadgen", rounds=2
+        "database_store", "PostgreSQL as the store, against a directory (35 minutes, 50 GB)", "loadgen", rounds=2
     ),
     "cluster-scale": Suite("cluster_scale", "failovers with 100,000 partitions and a large catalog (7 minutes)"),
     "soak-resources": Suite("soak", "memory and descriptor leaks under churn (30 minutes)", is_scalable=False),
