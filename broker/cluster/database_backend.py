@@ -100,7 +100,7 @@ class DatabaseBackend:
         """Return an object's size, and its bytes in the range [start, end)."""
         if not (rows := await self._readers.fetch(_READ, key, start, end, transfer_bytes=expected_bytes)):
             raise RemoteObjectMissing("no such row")
-        size, pieces, length = rows[0]["size"], [], 0
+        size, pieces, length = rows[0]["size"], list[bytes](), 0
         for position, piece in sorted((position, piece) for _, position, piece in rows if piece):
             # A lost part reads as zeros, which checksums reject. A repair can then still find the later parts.
             pieces += bytes(position - length), piece
