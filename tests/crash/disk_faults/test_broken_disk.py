@@ -16,7 +16,8 @@ FLUSHED = {"log.flush.interval.messages": "1"}  # acknowledged records survive a
 
 
 def test_read_only_file_system_goes_offline_on_write(harness: DiskFaultHarness) -> None:
-    offline_producers = harness.start_filled(count=10)
+    # A background flush that is in progress during the fault would fail first, and with another error.
+    offline_producers = harness.start_filled(FLUSHED, count=10)
     harness.disk.make_read_only()
     harness.assert_write_takes_dir_offline(offline_producers, READ_ONLY)
     harness.stop()
