@@ -169,6 +169,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
             "config.providers",
             "log.dirs",
             "odradek.cluster.postgres.max.bytes",
+            "odradek.cluster.postgres.storage.replicated",
             "odradek.object.store.url",
             "odradek.release.version",
             "process.roles",

@@ -123,7 +123,7 @@ def load_settings(url: str) -> ConnectionSettings:
 
     Blocks while it reads the service, password and TLS files.
     """
-    values = _parse_url(url)
+    values = parse_url(url)
     if service := values.get("service", os.environ.get("PGSERVICE")):
         values = _read_service(service) | values
     if unknown := sorted(values.keys() - PARAMETERS.keys()):
@@ -155,10 +155,11 @@ def load_settings(url: str) -> ConnectionSettings:
 
 def replace_database(url: str, name: str) -> str:
     """Return the URL of another database on the same server, or raise InvalidParameter."""
-    return "postgresql://?" + urlencode(_parse_url(url) | {"dbname": name}, quote_via=quote)
+    return "postgresql://?" + urlencode(parse_url(url) | {"dbname": name}, quote_via=quote)
 
 
-def _parse_url(url: str) -> dict[str, str]:
+def parse_url(url: str) -> dict[str, str]:
+    """Return the parameters of a URL by their names in libpq, or raise InvalidParameter."""
     if not (match := _URL.fullmatch(url)) or re.search(r"%(?![0-9a-fA-F]{2})|%00", url):
         raise InvalidParameter(_MALFORMED)
     parts, names, ports = match.groupdict(""), [], []

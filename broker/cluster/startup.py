@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
@@ -38,9 +37,6 @@ WAIT_LOG_INTERVAL_S: Final = 30.0
 SESSION_CHECK_ROUNDS: Final = 10
 """A busy pooler in transaction mode passes about one round in four by chance."""
 
-_SETTINGS_QUERY: Final = """
-    SELECT current_setting('fsync'), current_setting('full_page_writes'), current_setting('synchronous_standby_names')
-"""
 _RECORD_CLAIM: Final = """
     UPDATE odradek.cluster SET is_store_claimed = true, is_store_in_database = $1,
         schema_version = greatest(schema_version, CASE WHEN $1 THEN 7 END)
@@ -157,35 +153,6 @@ async def _has_been_used(store: ObjectStore) -> bool:
         async for _ in store.list(prefix):
             return True
     return False
-
-
-async def log_unsafe_settings(connection: DatabaseConnection) -> None:
-    """Warn about the PostgreSQL settings with which acknowledged records can be lost."""
-    [row] = await connection.fetch(_SETTINGS_QUERY)
-    standby_count = 0
-    with suppress(ClusterError):  # a managed service may withhold this view
-        [[standby_count]] = await connection.fetch("SELECT count(*) FROM pg_stat_replication")
-    for level, message in describe_unsafe_settings(row[0], row[1], row[2], standby_count):
-        logger.log(level, "%s", message)
-
-
-def describe_unsafe_settings(
-    fsync: str, full_page_writes: str, synchronous_standby_names: str, standby_count: int
-) -> Iterator[tuple[int, str]]:
-    """Yield log levels and messages, given the settings and the number of connected standbys."""
-    for name, value in (("fsync", fsync), ("full_page_writes", full_page_writes)):
-        if value == "off":
-            yield (
-                logging.WARNING,
-                f"unsafe PostgreSQL setting: a power failure can lose acknowledged records {name}=off",
-            )
-    if synchronous_standby_names:
-        return
-    if standby_count:
-        reason = "promoting an asynchronous standby loses acknowledged records"
-        yield logging.WARNING, f"unsafe PostgreSQL setting: {reason} synchronous_standby_names=''"
-    else:
-        yield logging.INFO, "PostgreSQL has no synchronous standby; its disk holds the only copy of recent records"
 
 
 def describe_topic_defaults(resolver: ConfigResolver) -> list[str]:

@@ -12,6 +12,7 @@ from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.clock import ClusterClock
 from odradek.broker.cluster.connection import DatabaseConnection
 from odradek.broker.cluster.context import ClusterContext
+from odradek.broker.cluster.database_durability import DatabaseDurabilityMonitor
 from odradek.broker.cluster.database_usage import DatabaseUsageMonitor
 from odradek.broker.cluster.host import ClusterHosting
 from odradek.broker.cluster.membership.health import ClusterHealth
@@ -35,6 +36,7 @@ class ClusterMonitor:
     compaction_uploader: CompactionUploader
     store_maintenance: StoreMaintenance
     database_usage: DatabaseUsageMonitor
+    database_durability: DatabaseDurabilityMonitor
     peer_offsets: PeerOffsets
     host: ClusterHosting
     leadership: LeadershipManager

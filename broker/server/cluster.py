@@ -27,6 +27,7 @@ from odradek.broker.cluster.clock import ClusterClock
 from odradek.broker.cluster.context import ClusterContext, create_store
 from odradek.broker.cluster.controller import SharedController
 from odradek.broker.cluster.database import ClusterDatabase
+from odradek.broker.cluster.database_durability import REPLICATED_STORAGE_KEY, DatabaseDurabilityMonitor
 from odradek.broker.cluster.database_usage import MAX_BYTES_KEY, DatabaseUsageMonitor
 from odradek.broker.cluster.errors import ClusterError, DatabaseRegressed
 from odradek.broker.cluster.host import ClusterHosting
@@ -44,7 +45,6 @@ from odradek.broker.cluster.startup import (
     claim_store,
     find_endpoint_conflicts,
     log_differing_topic_defaults,
-    log_unsafe_settings,
     open_cluster,
     reject_outdated_database,
 )
@@ -163,6 +163,11 @@ class ClusterMode:
             database.store_read_connections[0],
             lambda: runtime.dynamic_config.resolver(self.controller.image).get(MAX_BYTES_KEY),
         )
+        self.database_durability = DatabaseDurabilityMonitor(
+            database.catalog_connection,
+            get("odradek.cluster.postgres.url"),
+            lambda: runtime.dynamic_config.resolver(self.controller.image).get(REPLICATED_STORAGE_KEY),
+        )
         self.wal = WriteAheadLog(context, lambda: self.offloader.request(), lambda: self.database_usage.limit_error)
         self.offloader: Offloader = Offloader(
             context, self.wal, lambda partition: self.maintenance.retention.delete_old_segments(partition)
@@ -223,6 +228,7 @@ class ClusterMode:
             compaction_uploader=self.compaction_uploader,
             store_maintenance=self.store_maintenance,
             database_usage=self.database_usage,
+            database_durability=self.database_durability,
             peer_offsets=PeerOffsets(writer.node_id, runtime.clock, lambda: self.peers),
             host=self.host,
             leadership=self.leadership,
@@ -410,7 +416,6 @@ class ClusterMode:
             await check_sessions(self.context.database, is_store_in_database=self.context.config.is_store_in_database)
         self._cluster = await open_cluster(connection, new_cluster_id)
         await check_privileges(connection)
-        await log_unsafe_settings(connection)
         if not self._cluster.is_store_claimed:  # otherwise the cache would get an id that a restore then replaces
             await claim_store(self.context, self._cluster, is_dry_run=True)
             await self.context.store.probe(runtime.config.node_id, is_strict=True)
@@ -466,6 +471,8 @@ class ClusterMode:
         storage, context, controller = self.storage, self.context, self.controller
         self._is_hosting = True
         self.health.start()
+        await self.database_durability.measure()
+        context.tasks.spawn("database durability", self.database_durability.run())
         if context.config.is_store_in_database:
             await self.database_usage.measure()  # so that the limit also applies to the first request
             context.tasks.spawn("database usage", self.database_usage.run())

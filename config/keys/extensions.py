@@ -135,6 +135,15 @@ KEYS: tuple[ConfigKey, ...] = (
         CLUSTER_WIDE,
     ),
     broker_key(
+        "odradek.cluster.postgres.storage.replicated",
+        BOOLEAN,
+        False,
+        None,
+        "Declares that the database's provider replicates each commit in its storage, where brokers cannot see it. "
+        "This only stops the warnings about PostgreSQL's standbys and settings.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
         "odradek.cluster.session.timeout.ms",
         INT,
         6_000,

@@ -397,6 +397,14 @@ class ObjectStoreRow(NamedTuple):
     cache_bytes: int
 
 
+class MemberState(NamedTuple):
+    """What a broker reports about itself. Brokers of all versions exchange it, so its fields must not change."""
+
+    version: str
+    certificate_expiry_ms: int | None
+    """The earliest expiry among its listeners, or None without TLS."""
+
+
 class BrokerRow(NamedTuple):
     """A registered broker, whose `state` is "active", "stopping" or "fenced"."""
 
@@ -406,6 +414,16 @@ class BrokerRow(NamedTuple):
     rack: str | None
     leader_count: int | None
     """None unless the user may describe everything."""
+    report: MemberState | None
+    """None if the broker has not responded, or runs a version before 0.5.0."""
+
+
+class DatabaseRiskRow(NamedTuple):
+    """See `DatabaseRisk`."""
+
+    kind: str
+    description: str
+    remedy: str
 
 
 class DatabaseRow(NamedTuple):
@@ -433,6 +451,8 @@ class ClusterSummary(NamedTuple):
     snapshot_age_seconds: float | None
     database: DatabaseRow | None
     """None if the cluster has odradek.object.store.url."""
+    database_risks: tuple[DatabaseRiskRow, ...] | None
+    """None if they are unknown, as with odradek.cluster.postgres.storage.replicated."""
 
 
 class BudgetRow(NamedTuple):

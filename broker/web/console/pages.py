@@ -26,7 +26,7 @@ from odradek.broker.web.console.actions.settings import edit_settings
 from odradek.broker.web.console.actions.skip import skip_record
 from odradek.broker.web.console.actions.topics import add_partitions, create_topic, delete_topic
 from odradek.broker.web.console.client import ConsoleClient, Throttles
-from odradek.broker.web.console.cluster_health import gather_issues, gather_request_errors
+from odradek.broker.web.console.cluster_health import gather_issues, gather_member_states, gather_request_errors
 from odradek.broker.web.console.connect import read_connect_guide, show_connect
 from odradek.broker.web.console.context import PageContext, PageHandler, PageRenderers
 from odradek.broker.web.console.disks import show_disks
@@ -164,7 +164,9 @@ class ConsolePages:
     async def _read_overview_page(self, page: PageContext, template: str = "overview.html") -> PageRenderers:
         components, user = self._components, page.user
         inventory = await resources.gather_inventory(page)
-        request_errors, cluster_traffic = await asyncio.gather(gather_request_errors(page), gather_traffic(page))
+        request_errors, cluster_traffic, member_states = await asyncio.gather(
+            gather_request_errors(page), gather_traffic(page), gather_member_states(page)
+        )
         overview = Overview(
             broker=read_broker_summary(components, user), inventory=inventory, request_errors=request_errors
         )
@@ -177,7 +179,7 @@ class ConsolePages:
                 event_loop_utilization=components.loop_monitor.busy_ratio,
                 security=read_security(components, includes_events=visibility is Visibility.EVERYTHING),
                 object_store=read_object_store(components),
-                cluster=await read_cluster(components, user),
+                cluster=await read_cluster(components, user, member_states),
             )
         if visibility is Visibility.EVERYTHING:
             overview = overview._replace(

@@ -26,6 +26,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Reader = Callable[..., Awaitable[T]]
 """Takes the components, the user and the arguments of a call. Its annotations define the encoding."""
+VERSION_INDEPENDENT_READER = "read_member_state"
 MAX_CALL_BYTES = 200_000
 """Enough for the longest group id, even if each character is escaped."""
 _reported_readers: set[Reader[Any]] = set()
@@ -60,7 +61,7 @@ def decode_call(readers: Mapping[str, Reader[Any]], call: bytes) -> tuple[Reader
 
     with suppress(ValueError, TypeError, KeyError, RecursionError):
         version, name, *args = msgspec.json.decode(call[:MAX_CALL_BYTES], type=list)
-        if version != VERSION:
+        if version != VERSION and name != VERSION_INDEPENDENT_READER:
             raise HttpError(UNAVAILABLE, "the brokers run different versions of Odradek")
         hints = list(get_type_hints(readers[name]).values())[2:-1]
         return readers[name], [msgspec.convert(arg, hint) for arg, hint in zip(args, hints, strict=True)]

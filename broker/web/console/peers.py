@@ -24,6 +24,7 @@ from odradek.broker.web.console.context import PageContext
 from odradek.broker.web.console.model import GroupDetail, OffsetRow, TopicRow
 from odradek.broker.web.console.peer_calls import Reader, decode_call, decode_reply, encode_reply, send_call
 from odradek.broker.web.console.readers.activity import read_broker_traffic
+from odradek.broker.web.console.readers.cluster import read_member_state
 from odradek.broker.web.console.readers.diagnosis import read_issues
 from odradek.broker.web.console.readers.groups import (
     find_coordinator,
@@ -54,6 +55,7 @@ READERS: dict[str, Reader[Any]] = {
         read_group_range,
         read_groups,
         read_issues,
+        read_member_state,
         read_next_records,
         read_partition_range,
         read_record_timestamps,

@@ -51,7 +51,7 @@ class Problem(Enum):
         _WARNING,
         "ClusterShrank",
         "Start it. If it is running, check its log and its access to PostgreSQL and the object store. If you have "
-        "removed it on purpose, unregister it with kafka-cluster.sh.",
+        "removed it on purpose, run `odradek cluster unregister`.",
         "It has lost its session without a shutdown.",
     )
 

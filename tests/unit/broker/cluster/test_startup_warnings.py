@@ -2,28 +2,32 @@
 
 from __future__ import annotations
 
-import logging
+from typing import Any
 
 import pytest
 
-from odradek.broker.cluster.startup import describe_unsafe_settings, find_endpoint_conflicts
+from odradek.broker.cluster.database_durability import DatabaseDurability
+from odradek.broker.cluster.startup import find_endpoint_conflicts
 from odradek.broker.metadata.image import BrokerImage, EndpointImage, MetadataImage
 
 
 @pytest.mark.parametrize(
-    ("settings", "expected"),
+    ("changes", "kinds"),
     [
-        (("on", "on", "FIRST 1 (a)", 1), []),
-        (("off", "on", "a", 1), [(logging.WARNING, "fsync=off")]),
-        (("on", "off", "a", 1), [(logging.WARNING, "full_page_writes=off")]),
-        (("on", "on", "", 1), [(logging.WARNING, "asynchronous standby")]),
-        (("on", "on", "", 0), [(logging.INFO, "no synchronous standby")]),
+        ({}, []),
+        ({"disabled_settings": ("fsync", "full_page_writes")}, ["setting", "setting"]),
+        ({"is_synchronous": False}, ["standby"]),
+        ({"is_synchronous": False, "standby_count": 0}, ["standby"]),
+        ({"standby_count": 1}, ["failover"]),
+        ({"standby_count": 1, "host_count": 1}, []),
+        ({"standby_count": 0, "host_count": 1}, ["failover"]),
+        ({"standby_count": None}, []),
+        ({"disabled_settings": ("fsync",), "is_synchronous": False, "is_storage_replicated": True}, []),
     ],
 )
-def test_unsafe_settings(settings: tuple[str, str, str, int], expected: list[tuple[int, str]]) -> None:
-    for (level, message), (expected_level, text) in zip(describe_unsafe_settings(*settings), expected, strict=True):
-        assert level == expected_level
-        assert text in message
+def test_risks_of_the_database(changes: dict[str, Any], kinds: list[str]) -> None:
+    safe = DatabaseDurability((), is_synchronous=True, standby_count=2, host_count=3, is_storage_replicated=False)
+    assert [risk.kind for risk in safe._replace(**changes).find_risks()] == kinds
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,132 @@
+"""Whether PostgreSQL keeps acknowledged records through a power failure and the loss of a machine."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Final, Literal, NamedTuple
+
+from odradek.broker.cluster.connection import DatabaseConnection
+from odradek.broker.cluster.errors import ClusterError
+from odradek.broker.cluster.postgres_url import parse_url
+
+logger: Final = logging.getLogger(__name__)
+
+REPLICATED_STORAGE_KEY: Final = "odradek.cluster.postgres.storage.replicated"
+MEASUREMENT_INTERVAL_S: Final = 5.0
+
+_SETTINGS: Final = """
+    SELECT ARRAY(SELECT name FROM unnest('{fsync,full_page_writes}'::text[]) name WHERE current_setting(name) = 'off'),
+        current_setting('synchronous_standby_names') <> ''
+"""
+_COUNT_STANDBYS: Final = """
+    SELECT count(*) FROM pg_stat_replication
+    WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')
+"""
+"""An unprivileged role sees the rows, but not their state."""
+
+
+class DatabaseRisk(NamedTuple):
+    """A way to lose acknowledged records or, if `kind` is `failover`, to stop writes. The texts are sentences."""
+
+    kind: Literal["setting", "standby", "failover"]
+    description: str
+    remedy: str
+
+
+class DatabaseDurability(NamedTuple):
+    """The primary's settings and standbys.
+
+    Attributes:
+        disabled_settings: Those of `fsync` and `full_page_writes` that are off.
+        is_synchronous: Whether commits wait for a standby.
+        standby_count: The connected standbys, or None if the server withholds that.
+        host_count: The hosts in the URL. With only one, a proxy or a provider must manage the failover.
+        is_storage_replicated: The value of REPLICATED_STORAGE_KEY.
+    """
+
+    disabled_settings: tuple[str, ...]
+    is_synchronous: bool
+    standby_count: int | None
+    host_count: int
+    is_storage_replicated: bool
+
+    def find_risks(self) -> Iterator[DatabaseRisk]:
+        """Yield the risks, of which none can be seen if the operator relies on replicated storage."""
+        if self.is_storage_replicated:
+            return
+        for name in self.disabled_settings:
+            yield DatabaseRisk(
+                "setting",
+                f"PostgreSQL has {name}=off, so a power failure can lose acknowledged records.",
+                f"Set {name}=on, and reload PostgreSQL.",
+            )
+        count = self.standby_count
+        if not self.is_synchronous and count:
+            yield DatabaseRisk(
+                "standby",
+                "PostgreSQL has only asynchronous standbys, so a failover can lose acknowledged records.",
+                "Set synchronous_standby_names, or in Patroni, synchronous_mode and synchronous_mode_strict.",
+            )
+        elif not self.is_synchronous:
+            yield DatabaseRisk(
+                "standby",
+                "PostgreSQL has no synchronous standby, so losing its disk loses acknowledged records.",
+                "Add a standby, and set synchronous_standby_names.",
+            )
+        elif count is not None and count < (2 if self.host_count > 1 else 1):
+            yield DatabaseRisk(
+                "failover",
+                f"PostgreSQL waits for a standby, and {'has no spare one' if count else 'none is connected'}.",
+                "Start the missing standbys. Writes survive the loss of any machine only if there are two.",
+            )
+
+
+async def read_durability(
+    connection: DatabaseConnection, url: str, *, is_storage_replicated: bool
+) -> DatabaseDurability:
+    """Query the primary, and wait while it is unavailable."""
+    [[disabled_settings, is_synchronous]] = await connection.fetch(_SETTINGS)
+    standby_count = None
+    with suppress(ClusterError):  # a managed service may withhold these views
+        [[standby_count]] = await connection.fetch(_COUNT_STANDBYS)
+    return DatabaseDurability(
+        disabled_settings=tuple(disabled_settings),
+        is_synchronous=is_synchronous,
+        standby_count=standby_count,
+        host_count=len(parse_url(url).get("host", "").split(",")),
+        is_storage_replicated=is_storage_replicated,
+    )
+
+
+class DatabaseDurabilityMonitor:
+    """Checks the primary periodically, and logs each new risk.
+
+    Attributes:
+        latest: None before the first check.
+    """
+
+    def __init__(self, connection: DatabaseConnection, url: str, is_storage_replicated: Callable[[], bool]) -> None:
+        self._connection = connection
+        self._url = url
+        self._is_storage_replicated = is_storage_replicated
+        self.latest: DatabaseDurability | None = None
+
+    async def run(self) -> None:
+        """Repeat `measure` until cancelled."""
+        while True:
+            await asyncio.sleep(MEASUREMENT_INTERVAL_S)
+            await self.measure()
+
+    async def measure(self) -> None:
+        """Update `latest`. Waits while the database is unavailable."""
+        known = [] if self.latest is None else list(self.latest.find_risks())
+        self.latest = await read_durability(
+            self._connection, self._url, is_storage_replicated=self._is_storage_replicated()
+        )
+        for risk in self.latest.find_risks():
+            if risk not in known:
+                is_single_server = risk.kind == "standby" and not self.latest.standby_count  # usual in development
+                logger.log(logging.INFO if is_single_server else logging.WARNING, "%s", risk.description)
