@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.controller.base import Controller
-from odradek.broker.metadata.controller.brokers import plan_unregister_broker, plan_unregister_controller
+from odradek.broker.metadata.controller.brokers import plan_unregister_controller
 from odradek.broker.metadata.controller.features import FeatureUpdate, UpgradeType, plan_update_features
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA
@@ -138,10 +138,9 @@ class ClusterAdminApi:
         self, request: UnregisterBrokerRequest, context: RequestContext
     ) -> UnregisterBrokerResponse:
         """Remove the registration of a decommissioned broker."""
-        node_id = self._controller.voter.node_id
         try:
             authorize(context, CLUSTER_ALTER)
-            await self._controller.execute(lambda image: plan_unregister_broker(image, request.broker_id, node_id))
+            await self._controller.unregister_broker(request.broker_id)
         except MetadataError as exc:
             return UnregisterBrokerResponse(error_code=to_error_code(exc, context), error_message=str(exc))
         return UnregisterBrokerResponse(error_message=None)

@@ -16,6 +16,7 @@ from itertools import islice
 from types import NoneType
 from typing import NamedTuple, TypeVar
 
+from odradek.broker.metadata.controller.brokers import plan_unregister_broker
 from odradek.broker.metadata.controller.configs import AlterConfigResult, ResourceChange, plan_alter_configs
 from odradek.broker.metadata.controller.directories import DirectoryAssignments
 from odradek.broker.metadata.controller.partitions import CreatePartitionsResult, NewPartitions, plan_create_partitions
@@ -325,6 +326,13 @@ class Controller(ABC):
                 cordoned_brokers=cordoned_brokers,
             ),
             size=len(targets),
+        )
+
+    async def unregister_broker(self, broker_id: int) -> None:
+        """Remove a stopped broker. Raises like `plan_unregister_broker`."""
+        is_shared = self._topic_policy.replicas.is_storage_shared
+        await self.execute(
+            lambda image: plan_unregister_broker(image, broker_id, self.voter.node_id, is_storage_shared=is_shared)
         )
 
     async def alter_configs(

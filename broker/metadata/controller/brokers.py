@@ -36,14 +36,21 @@ from odradek.protocol.stored.cluster import (
     UnregisterBrokerRecord,
     UnregisterControllerRecord,
 )
+from odradek.protocol.uuids import ZERO_UUID
 
 FENCE, UNFENCE = 1, -1
 
 SECURITY_PROTOCOLS = {"PLAINTEXT": 0, "SSL": 1, "SASL_PLAINTEXT": 2, "SASL_SSL": 3}
 
 
-def plan_unregister_broker(image: MetadataImage, broker_id: int, node_id: int) -> ControllerResult[None]:
+def plan_unregister_broker(
+    image: MetadataImage, broker_id: int, node_id: int, *, is_storage_shared: bool = False
+) -> ControllerResult[None]:
     """Generate the records that unregister a broker that has left the cluster.
+
+    Args:
+        is_storage_shared: Whether replicas hold no data. The broker is then also removed from the replica lists, which
+            would otherwise stay under-replicated.
 
     Returns:
         Records that remove the broker's leaderships, ISR memberships and registration.
@@ -65,6 +72,16 @@ def plan_unregister_broker(image: MetadataImage, broker_id: int, node_id: int) -
         for entry in iter_partition_deltas(topic)
         if broker_id == entry.image.leader or (broker_id in entry.image.isr and len(entry.image.isr) > 1)
     ]
+    if is_storage_shared:
+        records += (
+            PartitionChangeRecord(
+                partition_id=index, topic_id=topic.topic_id, replicas=others, directories=[ZERO_UUID] * len(others)
+            )
+            for topic in image.topics_by_name.values()
+            for index, partition in enumerate(topic.partitions)
+            if broker_id in partition.replicas and broker_id not in partition.isr
+            if (others := [replica for replica in partition.replicas if replica != broker_id])
+        )
     records.append(UnregisterBrokerRecord(broker_id=broker_id, broker_epoch=broker.epoch))
     return ControllerResult(records, None)
 

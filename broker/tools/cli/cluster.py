@@ -1,4 +1,4 @@
-"""`odradek cluster`: `cluster-id` as in kafka-cluster.sh, `describe`, and the migration and recovery commands."""
+"""`odradek cluster`: the actions of kafka-cluster.sh, `describe`, and the migration and recovery commands."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from collections.abc import Sequence
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import NO_LEADER
+from odradek.broker.client.errors import raise_for_error
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
-from odradek.broker.tools.cli.options import CommandParser
+from odradek.broker.tools.cli.options import CommandParser, check_required
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.topic_admin import fetch_partitions
 from odradek.protocol.messages.describe_cluster import DescribeClusterRequest
+from odradek.protocol.messages.unregister_broker import UnregisterBrokerRequest
 
 MIGRATION_ACTIONS = ("import", "export", "activate")
 
@@ -32,16 +34,29 @@ def run(arguments: Sequence[str]) -> int:
         return cluster_restore.run(arguments[0], arguments[1:])
     parser = CommandParser(
         "cluster",
-        "Print the cluster ID or the brokers. Other actions have their own --help: `snapshots` and `restore` recover "
-        "from a lost database, `verify` and `repair` from a lost object, and `import`, `export` and `activate` migrate "
-        "between a single node and a cluster.",
+        "Print the cluster ID or the brokers, or unregister a broker. Other actions have their own --help: `snapshots` "
+        "and `restore` recover from a lost database, `verify` and `repair` from a lost object, and `import`, `export` "
+        "and `activate` migrate between a single node and a cluster.",
     )
     parser.add_argument(
-        "action", choices=("cluster-id", "describe"), help="print the cluster ID, or also the brokers and their leaders"
+        "action",
+        choices=("cluster-id", "describe", "unregister"),
+        help="print the cluster ID, or also the brokers and their leaders, or remove a stopped broker",
     )
+    parser.add_argument("--id", "-i", type=int, metavar="N", help="with unregister: the broker's node ID")
     add_connection_options(parser, "--config", "-c")
     options = parser.parse_args(arguments)
+    if options.action == "unregister":
+        check_required(parser, options, "id")
     with open_client(options) as client:
+        if options.action == "unregister":
+            response = client.request(UnregisterBrokerRequest(broker_id=options.id))
+            raise_for_error(response.error_code, response.error_message)
+            if options.json:
+                print_json({"unregistered": options.id})
+            else:
+                print_lines([f"Broker {options.id} is no longer registered."])
+            return 0
         if options.action == "describe":
             _describe(client, as_json=options.json)
             return 0
