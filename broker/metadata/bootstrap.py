@@ -50,10 +50,10 @@ def build_bootstrap_records(
     if not default_levels(level)[KRAFT_VERSION]:  # a new metadata log stores its voter set
         raise InvalidConfig(f"{source}: a new cluster needs release version 3.9 or later")
     source = "--add-scram" if add_scram else "odradek.add.scram"
-    return [*bootstrap_records(level), *_parse_credentials(add_scram or resolver.get(source) or "", source)]
+    return [*bootstrap_records(level), *parse_credentials(add_scram or resolver.get(source) or "", source)]
 
 
-def _parse_credentials(text: str, source: str) -> list[UserScramCredentialRecord]:
+def parse_credentials(text: str, source: str) -> list[UserScramCredentialRecord]:
     """Create the records for credentials such as `SCRAM-SHA-256=[name=alice,password=secret]`.
 
     Args:

@@ -26,7 +26,7 @@ Options and output follow Kafka's scripts. These are the main differences:
 - `topics --alter` applies `--config` and `--delete-config`.
 - Custom Java classes, Kerberos and delegation tokens are not supported.
 
-For `kafka-transactions.sh`, `kafka-leader-election.sh` and `kafka-cluster.sh unregister`, use a Kafka distribution.
+For `kafka-transactions.sh` and `kafka-leader-election.sh`, use a Kafka distribution.
 
 ## Durations and sizes
 
@@ -98,6 +98,7 @@ EXAMPLES = {
     "users list": "--json",
     "users delete": "shop",
     "users set-password": "shop",
+    "users update-files": "shop",
     "topics": "create orders --partitions 3",
     "configs": "alter --topic orders --add-config max.message.bytes=5000000",
     "acls": "add --allow-principal User:bob --consumer --topic orders --group billing",

@@ -1,4 +1,4 @@
-"""`odradek init`: create a secured installation of a single node, or renew its certificate."""
+"""`odradek init`: create a secured single node or cluster member, or renew its certificate."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from ipaddress import ip_address
+from itertools import chain
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING
 
 from odradek._extras import require_extras
@@ -23,12 +25,18 @@ from odradek.broker.client.config import DEFAULT_PORT
 from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.broker.tools.cli.client_options import DEFAULT_HTTP_PORT
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.options import CommandParser, check_mutually_exclusive, has_option, option_dest
+from odradek.broker.tools.cli.options import (
+    CommandParser,
+    check_mutually_exclusive,
+    check_required,
+    has_option,
+    option_dest,
+)
 from odradek.broker.tools.cli.output import print_lines, print_warning
 from odradek.broker.tools.cli.schema_options import DEFAULT_REGISTRY_PORT
 from odradek.broker.tools.cli.storage import format_with_users
-from odradek.broker.tools.installation.client_files import DEFAULT_MECHANISM
 from odradek.broker.web.console.formatting import format_bytes
+from odradek.config.errors import InvalidConfig
 from odradek.config.listeners import WILDCARD_HOSTS, is_loopback
 
 if TYPE_CHECKING:
@@ -49,17 +57,18 @@ CREATION_OPTIONS = (
     "schema-registry",
     "ca",
 )
+POSTGRES_OPTIONS = ("postgres-password-file", "bucket", "bucket-env", "replicated-storage")
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run the command and return its exit status."""
     parser = _build_parser()
     options = parser.parse_args(arguments)
-    check_mutually_exclusive(parser, options, "renew", *CREATION_OPTIONS, "restic")
+    _check_combinations(parser, options)
     require_extras(security="odradek init")
     from odradek.broker.tools.installation.layout import InstallationError, read_options
 
-    if options.renew is None and not options.host:
+    if options.renew is None and not options.host and not options.write_join_file:
         if (stored := read_options(options.directory)) is None:
             parser.error("--host is required: the name or IP address at which clients reach this machine")
         options = parser.parse_args([*stored, *arguments])
@@ -72,18 +81,43 @@ def run(arguments: Sequence[str]) -> int:
     if options.schema_registry:
         require_extras(schemas="the schema registry")
     try:
-        (_create if options.renew is None else _renew)(options)
-    except (InstallationError, InvalidSslConfig) as error:
+        if options.write_join_file:
+            _import_cluster_commands().write_join_file(options.directory, options.write_join_file)
+        else:
+            (_create if options.renew is None else _renew)(options)
+    except (InstallationError, InvalidConfig, InvalidSslConfig) as error:
         raise CommandError(str(error)) from None
     return 0
+
+
+def _check_combinations(parser: CommandParser, options: Namespace) -> None:
+    changes = (*CREATION_OPTIONS, "restic", "postgres", "join")
+    for name, others in (
+        ("renew", changes),
+        ("write-join-file", (*changes, "host", "certificate", "renew")),
+        ("postgres", ("backup-dir", "restic", "join")),
+        ("join", ("backup-dir", "restic", "ca", "disk-budget", "strict-retention")),
+    ):
+        check_mutually_exclusive(parser, options, name, *others)
+    if any(has_option(options, name) for name in POSTGRES_OPTIONS):
+        check_required(parser, options, "postgres")
+
+
+def _import_cluster_commands() -> ModuleType:
+    require_extras(cluster="a cluster")
+    from odradek.broker.tools.cli import init_cluster
+
+    return init_cluster
 
 
 def _build_parser() -> CommandParser:
     parser = CommandParser(
         "init",
         "Create a single node with TLS, passwords, ACLs, a systemd service, a daily backup and a Prometheus config. "
+        "With --postgres or --join, create a member of a cluster instead. "
         "The command writes only inside DIR, which must be new or empty, and prints the remaining steps. "
-        "For an existing installation, it needs no options, only updates the units, and can add --restic.",
+        "For an existing installation, it needs no options, and only updates the units and the lists of members. "
+        "It can also add --restic, or with --postgres, import a stopped single node and make it the first member.",
     )
     add = parser.add_argument
     add("directory", type=_parse_path, metavar="DIR", help="the directory for the config, the secrets and the data")
@@ -140,6 +174,24 @@ def _build_parser() -> CommandParser:
     add("--certificate", type=Path, metavar="FILE", help="use your own PEM certificate, followed by its intermediates")
     add("--key", type=Path, metavar="FILE", help="its unencrypted key, unless that is in the same file")
     add("--ca", type=Path, metavar="FILE", help="its root certificate, unless clients already trust that")
+    add("--postgres", metavar="URL", help="create a cluster in the empty database postgresql://USER@HOST/DATABASE")
+    add(
+        "--postgres-password-file",
+        type=Path,
+        metavar="FILE",
+        help="a file with that user's password (default: $PGPASSWORD, or ask for it)",
+    )
+    add(
+        "--replicated-storage",
+        action="store_true",
+        help="the database's provider replicates its storage, so do not check PostgreSQL's standbys and settings",
+    )
+    add("--bucket", metavar="URL", help="store the cluster's records in s3://BUCKET/PREFIX instead of PostgreSQL")
+    add(
+        "--bucket-env", type=Path, metavar="FILE", help="a file with lines such as AWS_ACCESS_KEY_ID=... for the bucket"
+    )
+    add("--write-join-file", metavar="FILE", help="only write this member's secrets for --join; - is standard output")
+    add("--join", metavar="FILE", help="add a member with the settings and ports of another one; - is standard input")
     add(
         "--renew",
         nargs="?",
@@ -205,7 +257,35 @@ def _find_user(name: str | None) -> pwd.struct_passwd:
 
 
 def _create(options: Namespace) -> None:
-    from odradek.broker.tools.installation.layout import CONFIG_FILE, Installation
+    from odradek.broker.tools.installation.layout import CONFIG_FILE, is_member
+
+    if options.postgres or options.join or is_member(options.directory):
+        if options.restic:
+            raise CommandError("a cluster cannot use --restic; see the guide “Back up and restore a cluster”")
+        commands = _import_cluster_commands()
+        join_file = commands.read_join_file(options) if options.join else None
+        installation = _describe_installation(options)
+        commands.set_up_member(options, installation, join_file, lambda: _obtain_certificate(options))
+        warnings = _check_installation(installation)
+    else:
+        installation = _describe_installation(options)
+        if options.disk_budget and not (options.backup_dir or installation.repository):
+            raise CommandError(
+                "--disk-budget requires --restic, or --backup-dir on another disk, because the logs leave no space for "
+                "a backup"
+            )
+        if is_new := not (options.directory / CONFIG_FILE).exists():
+            installation.create(_obtain_certificate(options))
+        has_changed = installation.update()
+        print_lines(_describe_next_steps(installation) if is_new else installation.describe_update(has_changed))
+        warnings = chain(_check_installation(installation), _check_backups(installation))
+    sys.stdout.flush()
+    for warning in warnings:
+        print_warning(warning)
+
+
+def _describe_installation(options: Namespace) -> Installation:
+    from odradek.broker.tools.installation.layout import Installation
     from odradek.broker.tools.installation.restic import ResticRepository
 
     backup_dir, repository = options.backup_dir or options.directory / "backups", None
@@ -219,13 +299,8 @@ def _create(options: Namespace) -> None:
         backup_dir = Path(repository.location) if repository.location.startswith("/") else options.directory / "backups"
     if (options.directory / "data").is_relative_to(backup_dir):
         raise CommandError(f"{backup_dir} must not contain the data, because the broker is denied access to it")
-    if options.disk_budget and not (options.backup_dir or repository):
-        raise CommandError(
-            "--disk-budget requires --restic, or --backup-dir on another disk, because the logs leave no space for a "
-            "backup"
-        )
     keys = options.directory / "tls"  # their owner remains the service's user, who can edit the stored options
-    installation = Installation(
+    return Installation(
         directory=options.directory,
         options=_format_options(options),
         hosts=options.host,
@@ -238,17 +313,8 @@ def _create(options: Namespace) -> None:
         has_authority=options.certificate is None,
         disk_budget_percent=options.disk_budget or -1,
         is_retention_strict=options.strict_retention,
+        format_storage=format_with_users,
     )
-    if is_new := not (options.directory / CONFIG_FILE).exists():
-        installation.create(
-            _obtain_certificate(options),
-            lambda path, passwords: format_with_users(str(path), DEFAULT_MECHANISM, passwords),
-        )
-    has_changed = installation.update()
-    print_lines(_describe_next_steps(installation) if is_new else _describe_update(installation, has_changed))
-    sys.stdout.flush()
-    for warning in _check_installation(installation):
-        print_warning(warning)
 
 
 def _obtain_certificate(options: Namespace) -> BrokerCertificate:
@@ -269,18 +335,6 @@ def _format_options(options: Namespace) -> list[str]:
             value = getattr(options, option_dest(name))
             words.append(f"--{name}" if value is True else f"--{name}={value}")
     return words
-
-
-def _describe_update(installation: Installation, has_changed: bool) -> list[str]:
-    directory = installation.directory
-    return [
-        f"The installation in {directory} already exists. " + ("Updated its units." if has_changed else "No change."),
-        "",
-        "If you have edited an installed unit, first move your changes to `sudo systemctl edit UNIT`. Then run:",
-        "",
-        f"    sudo cp --backup {directory}/systemd/* /etc/systemd/system/",
-        "    sudo systemctl daemon-reload",
-    ]
 
 
 def _describe_next_steps(installation: Installation) -> list[str]:
@@ -320,9 +374,31 @@ def _describe_backup_limit(installation: Installation) -> Iterator[str]:
 
     if installation.repository:
         return
-    with suppress(OSError):  # `_check_installation` reports a missing directory
+    with suppress(OSError):  # `_check_backups` reports a missing directory
         if max_bytes := estimate_max_log_bytes(str(installation.backup_dir), [str(installation.directory / "data")]):
             yield f"{'':<17}The free space allows backups until the logs reach {format_bytes(max_bytes)}."
+
+
+def _succeeds(user: pwd.struct_passwd, *command: str) -> bool:
+    identity = {"user": user.pw_uid, "group": user.pw_gid} if user.pw_uid != os.geteuid() else {}
+    groups = os.getgrouplist(user.pw_name, user.pw_gid) if identity else None
+    try:
+        result = subprocess.run(command, capture_output=True, cwd="/", check=False, extra_groups=groups, **identity)  # type: ignore[call-overload]
+    except OSError:
+        return False
+    return not result.returncode
+
+
+def _check_backups(installation: Installation) -> Iterator[str]:
+    user, backup_dir = installation.user, installation.backup_dir
+    if _succeeds(user, "test", "-x", str(installation.directory)) and not _succeeds(
+        user, "test", "-w", f"{backup_dir}/."
+    ):
+        yield f"backups will fail until you run: sudo install -d -m 700 -o {user.pw_name} {backup_dir}"
+    with suppress(OSError):
+        devices = {path.stat().st_dev for path in (backup_dir, installation.directory / "data")}
+        if installation.disk_budget_percent > 0 and len(devices) == 1 and not installation.repository:
+            yield "the backup shares the disk with the data, so it will shrink the disk budget and then fail"
 
 
 def _check_installation(installation: Installation) -> Iterator[str]:
@@ -330,29 +406,13 @@ def _check_installation(installation: Installation) -> Iterator[str]:
     from odradek.broker.tools.installation.layout import CONFIG_FILE
 
     user, host = installation.user, installation.hosts[0]
-
-    def succeeds(*command: str) -> bool:
-        identity = {"user": user.pw_uid, "group": user.pw_gid} if user.pw_uid != os.geteuid() else {}
-        groups = os.getgrouplist(user.pw_name, user.pw_gid) if identity else None
-        try:
-            result = subprocess.run(command, capture_output=True, cwd="/", check=False, extra_groups=groups, **identity)  # type: ignore[call-overload]
-        except OSError:
-            return False
-        return not result.returncode
-
-    if not succeeds(*get_program(), "--version"):
+    if not _succeeds(user, *get_program(), "--version"):
         yield f"the user {user.pw_name} cannot run {shlex.join(get_program())}; install it with `sudo make install`"
-    if not succeeds("test", "-r", str(installation.directory / CONFIG_FILE)):
+    if not _succeeds(user, "test", "-r", str(installation.directory / CONFIG_FILE)):
         yield f"the user {user.pw_name} cannot enter {installation.directory} or one of its parent directories"
-    elif not succeeds("test", "-w", f"{installation.backup_dir}/."):
-        yield f"backups will fail until you run: sudo install -d -m 700 -o {user.pw_name} {installation.backup_dir}"
     with suppress(OSError):
         if f" {installation.directory}/" not in INSTALLED_UNIT.read_text(errors="replace"):
             yield f"{INSTALLED_UNIT} serves another directory; to keep that service, rename the new units first"
-    with suppress(OSError):
-        devices = {path.stat().st_dev for path in (installation.backup_dir, installation.directory / "data")}
-        if installation.disk_budget_percent > 0 and len(devices) == 1 and not installation.repository:
-            yield "the backup shares the disk with the data, so it will shrink the disk budget and then fail"
     if is_loopback(host):
         yield f"only clients on this machine can connect to {host}"
     try:

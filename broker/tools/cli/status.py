@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import json
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from enum import IntEnum
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -28,6 +29,7 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.log_dirs import fetch_forecasts
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import format_names, print_json, print_lines, to_printable
+from odradek.broker.tools.installation.members import fetch_members
 from odradek.broker.web.console.formatting import format_bytes, format_duration, format_timestamp, pluralize
 from odradek.config.listeners import format_local_address, is_loopback
 from odradek.protocol.errors import ErrorCode
@@ -39,7 +41,7 @@ MAX_PROBLEMS = 5
 MAX_LISTED_NAMES = 3
 TOPICS_PER_REQUEST = 1000
 CERTIFICATE_PROBLEMS = ("certificate_expired", "certificate_expiring")
-CHECKED_PROBLEMS = (*CERTIFICATE_PROBLEMS, "disk_fills_soon")
+CHECKED_PROBLEMS = (*CERTIFICATE_PROBLEMS, "disk_fills_soon", "broker_silent", "cluster_shrank")
 """The checks already state these problems of the broker that serves the console."""
 NEXT_STEPS = {
     "backed up": "See the guide “Back up and restore”. If you use the timer, read `sudo journalctl -u odradek-backup`.",
@@ -84,8 +86,9 @@ def run(arguments: Sequence[str]) -> int:
     parser = CommandParser(
         "status",
         "Check that a running broker is durable, secured, compiled, backed up and reachable, and list the console's "
-        "problems. The exit status is 0 if all is well, 1 for warnings, and 2 for errors or if the broker does not "
-        "respond. A secured broker requires an administrator.",
+        "problems. For a cluster, also check each member, and whether it can lose a machine. The exit status is 0 if "
+        "all is well, 1 for warnings, and 2 for errors or if the broker does not respond. A secured broker requires an "
+        "administrator.",
         usage_error_status=Level.ERROR,
     )
     add_connection_options(parser)
@@ -123,6 +126,12 @@ def _format_report(checks: list[Check]) -> list[str]:
     return [*lines, "", f"Verdict: {summary or 'healthy'}"]
 
 
+def _warn_about(gaps: Iterable[tuple[str, str]]) -> Result:
+    """Combine pairs of a description and a remedy."""
+    descriptions, remedies = zip(*gaps, strict=True)
+    return Level.WARNING, " ".join(descriptions), " ".join(remedies).strip()
+
+
 class _Report:
     """The checks. One that cannot get its facts raises ClientError, and is reported as a warning."""
 
@@ -130,13 +139,14 @@ class _Report:
         self._client = client
         self._metadata = client.fetch_metadata()
         self._url = ""
+        self._address_problems: dict[int, str] = {}  # by node id
         self._overview: dict[str, Any] = {}
 
     def run_checks(self, options: Namespace, properties: dict[str, str]) -> list[Check]:
         reachable, host = Check("reachable", *self._check_addresses()), self._client.connection().host
         try:
             self._url = resolve_url(options, properties, self._client.config, host)
-            self._overview = self._fetch_overview()
+            self._overview = self._fetch_overview(self._url) if options.url else self._fetch_any_overview()
         except ClientError as error:
             detail = f"The other checks need the console{self._url and ' at '}{self._url}: {error}"
             return [reachable, Check("console", Level.WARNING, detail, "If it has another address, pass --url.")]
@@ -149,12 +159,14 @@ class _Report:
             ("certificate", self._check_certificate),
             ("disk", self._check_disks),
             *([("database", self._check_database_size)] if self._database else []),
+            *([("failover", self._check_failover)] if self._cluster else []),
         ):
             try:
                 row = Check(name, *check())
                 checks.append(row._replace(next_step=row.next_step or NEXT_STEPS.get(name, "")) if row.level else row)
             except ClientError as error:
                 checks.append(Check(name, Level.WARNING, f"Unknown: {error.message}"))
+        checks += (Check("member", *self._check_member(broker)) for broker in self._cluster.get("brokers", ()))
         health = self._overview["broker"]["health"]
         if (count := health.get("issue_count", 0)) > len(health["issues"]):
             detail = f"The broker has {count:,} problems. This report covers only {len(health['issues'])} of them."
@@ -165,7 +177,7 @@ class _Report:
                 checks.append(Check("problem", Level[issue["level"].upper()], issue["message"], next_step))
         return list(dict.fromkeys(checks))  # several brokers can report the same problem
 
-    def _get(self, path: str) -> ClientResponse:
+    def _get(self, url: str) -> ClientResponse:
         config = self._client.config
         headers = {} if config.sasl is None else {"Authorization": config.sasl.get_http_authorization()}
         client = HttpClient(
@@ -175,12 +187,23 @@ class _Report:
             uses_proxy=False,
         )
         try:
-            return client.send("GET", self._url + path, headers=headers)
+            return client.send("GET", url, headers=headers)
         except HttpClientError as error:
             raise ClientError(str(error)) from None
 
-    def _fetch_overview(self) -> dict[str, Any]:
-        response = self._get("/status.json")
+    def _fetch_any_overview(self) -> dict[str, Any]:
+        """Use the console of another member if the configured one fails, because its machine may be lost."""
+        try:
+            return self._fetch_overview(self._url)
+        except ClientError:
+            for member in fetch_members(self._client) if self._url.startswith("https:") else ():
+                if member.node_id in self._metadata.brokers and member.http_url not in ("", self._url):
+                    with suppress(ClientError):
+                        return self._fetch_overview(member.http_url)
+            raise
+
+    def _fetch_overview(self, url: str) -> dict[str, Any]:
+        response = self._get(f"{url}/status.json")
         if response.status != 200:
             raise ClientError(f"HTTP status {response.status}: {response.body[:200].decode(errors='replace').strip()}")
         try:
@@ -200,9 +223,14 @@ class _Report:
         return info
 
     @property
+    def _cluster(self) -> dict[str, Any]:
+        """The `ClusterSummary`, which is empty for a single node."""
+        return self._overview.get("cluster") or {}
+
+    @property
     def _database(self) -> dict[str, Any]:
         """The `DatabaseRow`, which is empty unless the broker keeps its objects in PostgreSQL."""
-        return (self._overview.get("cluster") or {}).get("database") or {}
+        return self._cluster.get("database") or {}
 
     def _get_level(self, kinds: Sequence[str]) -> Level:
         """Return the worst level among this broker's problems of these kinds."""
@@ -235,19 +263,20 @@ class _Report:
         return Level.WARNING, f"{text} as pure Python, which is much slower.", self._overview.get("build_advice", "")
 
     def _check_addresses(self) -> Result:
-        addresses = []
+        addresses, problems = [], self._address_problems
         for broker in sorted(self._metadata.brokers.values()):
             address = format_local_address(broker.host, broker.port)
             if problem := probe_advertised_address(broker, self._metadata.cluster_id, self._client.config):
-                return Level.ERROR, f"Clients here cannot use the advertised address {address}: {problem}"
+                problems[broker.id] = f"Clients here cannot use the advertised address {address}: {problem}"
             addresses.append(address + (" (loopback only)" if is_loopback(broker.host) else ""))
+        if problems:
+            return Level.ERROR, problems[min(problems)]
         listed = format_names(addresses, MAX_LISTED_NAMES)
         return Level.OK, f"The advertised address works from this machine: {listed}."
 
     def _check_durability(self) -> Result:
         if self._info["is_clustered"]:
-            services = "PostgreSQL" if self._database else "PostgreSQL and the object store"
-            return Level.OK, f"Acknowledged records are as durable as {services}."
+            return self._check_database_durability()
         if self._config["odradek.log.flush.on.append"] == "true":
             return Level.OK, "Every acknowledged write survives a power failure."
         if self._config["odradek.log.journal.enable"] != "true":
@@ -264,6 +293,50 @@ class _Report:
             listed = format_names(unsafe, MAX_LISTED_NAMES)
             return Level.WARNING, f"A power failure can lose records of {listed}: journal.enable is false."
         return Level.OK, "Records with acks=all, and transactions, survive a power failure."
+
+    def _check_database_durability(self) -> Result:
+        bucket = "" if self._database else " Records also depend on the object store."
+        if (risks := self._cluster.get("database_risks")) is None:
+            return Level.UNKNOWN, f"Records are as durable as PostgreSQL's storage, which brokers cannot see.{bucket}"
+        if risks := [risk for risk in risks if risk["kind"] != "failover"]:
+            return _warn_about((risk["description"], risk["remedy"]) for risk in risks)
+        return Level.OK, f"PostgreSQL flushes each commit, and waits for a synchronous standby.{bucket}"
+
+    def _check_failover(self) -> Result:
+        """Answer whether the cluster can lose any one machine."""
+        brokers = [broker for broker in self._metadata.brokers.values() if broker.id not in self._address_problems]
+        risks, gaps = self._cluster.get("database_risks"), []
+        if len({broker.host for broker in brokers}) < 2:
+            text = "Only one broker is available." if len(brokers) < 2 else "All brokers have the same host."
+            gaps.append((text, "Add a member on another machine; see the guide “Run a cluster”."))
+        if not self._cluster["is_database_available"]:
+            gaps.append(("PostgreSQL is unavailable.", "See the problems below."))
+        else:
+            gaps += ((risk["description"], risk["remedy"]) for risk in risks or () if risk["kind"] != "setting")
+        if gaps:
+            return _warn_about([("Losing one machine can stop the cluster.", ""), *gaps])
+        text = f"Any of the {len(brokers)} brokers can fail."
+        if risks is None:
+            return Level.UNKNOWN, f"{text} Brokers cannot see whether PostgreSQL can."
+        return Level.OK, f"{text} So can PostgreSQL's primary, if its failover is automatic."
+
+    def _check_member(self, broker: dict[str, Any]) -> Result:
+        node_id, report = broker["node_id"], broker.get("report")
+        name = f"Broker {node_id} at {broker['listeners'][0].partition('://')[2]}"
+        if broker["state"] == "fenced":
+            remedy = f"Start it, or if it will not return, run `odradek cluster unregister --id {node_id}`."
+            return Level.WARNING, f"{name} has left the cluster.", remedy
+        if node_id in self._address_problems:
+            return Level.WARNING, f"{name} is not reachable from this machine.", "Check its address and its firewall."
+        if report is None:
+            remedy = "Check that the brokers can reach each other, and upgrade any that run a version before 0.5.0."
+            return Level.WARNING, f"{name} has not reported its version and its certificate.", remedy
+        text = f"{name} runs Odradek {report['version']}."
+        if expiry_ms := report["certificate_expiry_ms"]:
+            text += f" Its certificate is valid until {format_timestamp(expiry_ms)[:10]}."
+        if report["version"] != self._info["version"]:
+            return Level.WARNING, text, f"Broker {self._info['node_id']} runs another version. Finish the upgrade."
+        return Level.OK, text
 
     def _list_listeners(self) -> list[dict[str, Any]]:
         return self._overview["security"]["listeners"] if self._overview["security"] else []

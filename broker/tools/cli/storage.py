@@ -7,7 +7,7 @@ first SCRAM users in advance. Options for single features and voters are ignored
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.metadata.loader import find_metadata_dir, metadata_log_path, open_dedicated_dir
@@ -124,16 +124,15 @@ def _format_log_dirs(resolver: ConfigResolver, config: BrokerConfig, options: Na
     return 0
 
 
-def format_with_users(properties_path: str, mechanism: str, passwords: Mapping[str, str]) -> None:
+def format_with_users(properties_path: str, add_scram: str) -> None:
     """Format the new log directories of a config file, whatever the environment says, and create SCRAM users.
 
     Args:
-        passwords: Alphanumeric passwords by user name.
+        add_scram: The credentials, in the syntax of --add-scram.
 
     Raises:
         CommandError: The directories cannot be formatted.
     """
-    add_scram = " ".join(f"{mechanism}=[name={user},password={password}]" for user, password in passwords.items())
     try:
         resolver = load_config(properties_path, {}, ()).resolver
         records = build_bootstrap_records(resolver, add_scram=add_scram)

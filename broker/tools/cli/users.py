@@ -16,7 +16,6 @@ from pathlib import Path
 
 from odradek._files import write_file
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.cluster import BrokerNode
 from odradek.broker.client.config import URL_PROPERTY
 from odradek.broker.client.errors import AuthenticationError, ResponseError
 from odradek.broker.client.requests import BROKER_RESOURCE, build_describe_configs
@@ -30,6 +29,7 @@ from odradek.broker.security.acl import (
     ResourceType,
     parse_pattern,
 )
+from odradek.broker.security.sasl_client import password_login
 from odradek.broker.security.scram import SCRAM_MECHANISMS
 from odradek.broker.tools.cli import acls
 from odradek.broker.tools.cli.acls import AccessControlEntry, AclsByResource, ResourcePattern
@@ -45,12 +45,14 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import VERB_ALIASES, CommandParser, option_dest
 from odradek.broker.tools.cli.output import print_json, print_lines, print_warning, to_printable
 from odradek.broker.tools.installation.client_files import (
+    BROKER_USER,
     DEFAULT_MECHANISM,
     ClientFiles,
     ClientPaths,
+    find_password,
     generate_password,
 )
-from odradek.config.listeners import WILDCARD_HOSTS, format_local_address
+from odradek.broker.tools.installation.members import fetch_members
 from odradek.protocol.errors import ErrorCode
 
 DESCRIPTIONS = {
@@ -62,6 +64,8 @@ DESCRIPTIONS = {
     "list": "List the users that have a password or ACLs.",
     "delete": "Delete a user's password and ACLs, and close its connections.",
     "set-password": "Change a user's password, and write new client files. Old files fail at their next login.",
+    "update-files": "Write a user's client files again with the cluster's current brokers, and keep the password. It "
+    "is read from the existing NAME.properties.",
 }
 PENDING_SUFFIX = ".new"
 ALLOW_EVERYONE = "allow.everyone.if.no.acl.found"
@@ -106,6 +110,7 @@ def run(arguments: Sequence[str]) -> int:
             "list": users.show,
             "delete": users.delete,
             "set-password": users.set_password,
+            "update-files": users.update_files,
         }
         actions[action]()
     return 0
@@ -114,7 +119,7 @@ def run(arguments: Sequence[str]) -> int:
 def _build_parser(action: str) -> CommandParser:
     parser = CommandParser(f"users {action}", DESCRIPTIONS[action])
     add_connection_options(parser)
-    add, writes_files = parser.add_argument, action in ("create", "set-password")
+    add, writes_files = parser.add_argument, action in ("create", "set-password", "update-files")
     if action != "list":
         add("name", type=_parse_name if writes_files else str, metavar="NAME", help="the user's name")
     if action in ("create", "grant", "revoke"):
@@ -122,8 +127,10 @@ def _build_parser(action: str) -> CommandParser:
             add(f"--{option}", action="append", default=[], metavar=metavar, help=f"may {text} (repeatable)")
         add("--monitor", action="store_true", help="may see all metadata, configs and lag, but no records")
     if writes_files:
-        add("--password-stdin", action="store_true", help="read the password from standard input, or else generate it")
+        source = "NAME.properties" if action == "update-files" else "generating it"
+        add("--password-stdin", action="store_true", help=f"read the password from standard input instead of {source}")
         add("--output-dir", type=Path, metavar="DIR", help="the directory for the client files (default: this one)")
+    if action in ("create", "set-password"):
         add(
             "--mechanism",
             choices=tuple(SCRAM_MECHANISMS),
@@ -237,7 +244,7 @@ class _Users:
                 f"User:{name} already has other ACLs; keep them with `odradek users set-password`, or remove them with "
                 "`odradek users delete`"
             )
-        files = self._prepare_files(paths)
+        files = self._prepare_files(paths, generate_password(), options.mechanism)
         # The credential is last. Until it exists, a repeated command starts again with a new password.
         written = files.write(paths)
         acls.create_acls(self._client, requested)
@@ -307,7 +314,7 @@ class _Users:
             paths = ClientPaths.of(Path(config_path).parent, name)  # the backup timer must not keep the old password
         else:
             paths = ClientPaths.of(directory, name)
-        files = self._prepare_files(paths)
+        files = self._prepare_files(paths, generate_password(), self._options.mechanism)
         # Both passwords are on disk during the change, so that an interruption cannot lock out an administrator.
         pending = Path(f"{paths.java}{PENDING_SUFFIX}")
         write_file(pending, files.format_java())
@@ -320,10 +327,27 @@ class _Users:
         self._report(f"Changed the password of {name}. {advice}", paths=written)
         if self._is_own(name):
             print_warning(f"other copies of {paths.java} are outdated; update the one that your backup uses")
-        if "," in files.bootstrap_servers:
+        if files.is_for_cluster:
             print_warning(f"in a cluster, clients of {paths.transactional.name} reconnect after two idle seconds")
         if was_idempotent:
             print_warning(f"producers now need {paths.producer} or {paths.transactional} instead of {paths.librdkafka}")
+
+    def update_files(self) -> None:
+        name, _ = self._find_user()
+        paths = ClientPaths.of(self._options.output_dir or Path(), name)
+        previous = read_property_file(str(paths.java)) if paths.java.exists() else {}
+        files = self._prepare_files(paths, find_password(previous, name), previous.get("sasl.mechanism"))
+        if not files.password:
+            raise CommandError(
+                f"{paths.java} with the user's password is missing; use --output-dir or --password-stdin"
+            )
+        config = self._client.config._replace(sasl=password_login(files.mechanism, name, files.password))
+        try:
+            with ClusterClient(self._client.connection().address, config) as client:
+                client.connection()
+        except AuthenticationError:
+            raise CommandError(f"the password of {name} was rejected, so no file was changed") from None
+        self._report(f"Updated the files of {name}. The password is unchanged.", paths=files.write(paths))
 
     def delete(self) -> None:
         name, user_acls = self._find_user()
@@ -343,6 +367,8 @@ class _Users:
         name = self._options.name
         if name == WILDCARD or (name not in self._mechanisms and name not in self._acls):
             raise CommandError(f"the user {to_printable(name)} does not exist")
+        if name == BROKER_USER:
+            raise CommandError(f"the brokers log in to each other as {name}, and would stop working after a change")
         return name, self._acls.get(name, {})
 
     def _find_change(self) -> tuple[str, AclsByResource, set[Right]]:
@@ -381,22 +407,21 @@ class _Users:
     def _is_own(self, name: str) -> bool:
         return self._client.config.sasl is not None and self._client.config.sasl.user == name
 
-    def _prepare_files(self, paths: ClientPaths) -> ClientFiles:
-        """Choose a password, copy the other settings from this connection, and check that `paths` may be replaced."""
+    def _prepare_files(self, paths: ClientPaths, default_password: str, mechanism: str | None) -> ClientFiles:
+        """Copy the other settings from this connection, and check that `paths` may be replaced."""
         options, config = self._options, self._client.config
-        known = [options.mechanism, *self._mechanisms.get(options.name, []), config.sasl and config.sasl.mechanism]
-        brokers = self._client.fetch_metadata([]).brokers.values()
+        known = [mechanism, *self._mechanisms.get(options.name, []), config.sasl and config.sasl.mechanism]
+        members = fetch_members(self._client)
         previous = read_property_file(str(paths.java)) if paths.java.exists() else {}
         files = ClientFiles(
             user=options.name,
-            password=_read_password() if options.password_stdin else generate_password(),
-            bootstrap_servers=",".join(format_local_address(each.host, each.port) for each in sorted(brokers)),
+            password=_read_password() if options.password_stdin else default_password,
+            bootstrap_servers=",".join(member.address for member in members),
             security_protocol="SASL_SSL" if config.ssl_context else "SASL_PLAINTEXT",
             mechanism=next((each for each in known if each in SCRAM_MECHANISMS), DEFAULT_MECHANISM),
             ca_pem=inline_key_stores(self._properties).get("ssl.truststore.certificates", ""),
             url=previous.get(URL_PROPERTY, ""),
-            # In a cluster, the request could wait for a broker that has just failed.
-            registry_url=self._find_registry(*brokers) if len(brokers) == 1 else "",
+            registry_url=",".join(member.registry_url for member in members if member.registry_url),
         )
         if existing := files.find_foreign_file(paths, previous):
             raise CommandError(f"{existing} was not generated for this user and broker; move it, or use --output-dir")
@@ -404,18 +429,6 @@ class _Users:
             print_warning("this connection is not secured, so the client files may need another address and protocol")
         paths.java.parent.mkdir(parents=True, exist_ok=True)
         return files
-
-    def _find_registry(self, broker: BrokerNode) -> str:
-        """Return the URL of the built-in registry, if it has TLS and the caller may read the broker's configs."""
-        keys = ["odradek.schema.registry.listener", "odradek.http.ssl.enable"]
-        request = build_describe_configs(BROKER_RESOURCE, [str(broker.id)], keys=keys)
-        [result] = self._client.request_results(request, "results", broker=broker.id)
-        listener, has_tls = map({config.name: config.value for config in result.configs}.get, keys)
-        if not listener or has_tls != "true":
-            return ""
-        host, _, port = listener.rpartition(":")
-        host = broker.host if host.strip("[]") in WILDCARD_HOSTS else host.strip("[]")
-        return f"https://{format_local_address(host, int(port))}"
 
     def _report(self, summary: str, user_acls: AclsByResource | None = None, paths: Sequence[Path] = ()) -> None:
         if self._options.json:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Final
 
 from odradek.broker.cluster.catalog.packs import PlannedSegment, upload_segments
@@ -70,11 +71,22 @@ class ClusterImport:
     Args:
         resolver: The single node's config, with the URLs of the cluster.
         notify: Receives a line for the operator.
+        broker_config: The config of the cluster's brokers, if it is known.
+        extra_records: Metadata records to add, such as the credential of those brokers.
     """
 
     def __init__(
-        self, fs: FileSystem, resolver: ConfigResolver, progress: Progress, notify: Callable[[str], None]
+        self,
+        fs: FileSystem,
+        resolver: ConfigResolver,
+        progress: Progress,
+        notify: Callable[[str], None],
+        *,
+        broker_config: ConfigResolver | None = None,
+        extra_records: Sequence[object] = (),
     ) -> None:
+        self._broker_config = broker_config or ConfigResolver({})
+        self._extra_records = extra_records
         self._resolver = resolver
         self._progress = progress
         self._notify = notify
@@ -94,7 +106,7 @@ class ClusterImport:
                 asyncio.run(self._import(*source.verify(self._progress)))
             else:
                 self._notify("these directories have already been imported")
-            if defaults := " ".join(source.find_own_topic_defaults()):
+            if defaults := " ".join(source.find_own_topic_defaults(self._broker_config)):
                 self._notify(
                     f"not imported; configure these topic defaults on each broker before it starts: {defaults}"
                 )
@@ -147,7 +159,7 @@ class ClusterImport:
             for group in _groups(logs):
                 await _store_states(context, group)
             await _register_garbage(context, tier)
-            snapshot = _encode_metadata(source.image, logs)
+            snapshot = _encode_metadata(source.image, logs, self._extra_records)
             source.mark()
             await revoke_claim(context.store)
             await complete_import(database, source.image.end_offset, snapshot)
@@ -250,7 +262,7 @@ async def _register_garbage(context: ClusterContext, tier: RemoteTier) -> None:
     await context.database.catalog_connection.fetch(query, *arguments, timeout_s=600)
 
 
-def _encode_metadata(image: MetadataImage, logs: Sequence[SourceLog]) -> bytes:
+def _encode_metadata(image: MetadataImage, logs: Sequence[SourceLog], extra_records: Sequence[object]) -> bytes:
     """Return a snapshot without the catalog topic, brokers and leaders. The first broker to join elects the leaders."""
     log_epochs = {log.id: log.epochs[-1][0] for log in logs if log.epochs}
     topics = {}
@@ -269,7 +281,7 @@ def _encode_metadata(image: MetadataImage, logs: Sequence[SourceLog]) -> bytes:
             topics[topic.topic_id] = topic._replace(partitions=tuple(partitions))
     configs = {key: values for key, values in image.configs.items() if key != (TOPIC_RESOURCE, REMOTE_LOG_METADATA)}
     return encode_snapshot(
-        image_records(replace(image, topics_by_id=topics, configs=configs, brokers={})),
+        chain(image_records(replace(image, topics_by_id=topics, configs=configs, brokers={})), extra_records),
         metadata_version=image.features[METADATA_VERSION],
         epoch=EPOCH,
         last_timestamp_ms=image.last_timestamp_ms,

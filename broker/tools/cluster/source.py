@@ -182,9 +182,9 @@ class SourceNode:
         self.image = replay_as_sole_voter(self._fs, metadata_path, properties.cluster_id, properties.node_id).image
         check_can_serve_alone(self._fs, self.image, self._config._replace(node_id=properties.node_id))
 
-    def find_own_topic_defaults(self) -> list[str]:
-        """Return `key=value` for the topic defaults from this node's static and per-broker configs. Requires `read`."""
-        shared = describe_topic_defaults(DynamicBrokerConfig(ConfigResolver({}), TOOL_NODE_ID).resolver(self.image))
+    def find_own_topic_defaults(self, other: ConfigResolver) -> list[str]:
+        """Return `key=value` for the topic defaults that a broker with the `other` config lacks. Requires `read`."""
+        shared = describe_topic_defaults(DynamicBrokerConfig(other, TOOL_NODE_ID).resolver(self.image))
         own = describe_topic_defaults(self._dynamic_config.resolver(self.image))
         return [setting for setting in own if setting not in shared]
 

@@ -31,10 +31,17 @@ class BrokerCertificate(NamedTuple):
     authority: CertificateAuthority | None = None
 
 
-def issue_certificate(hosts: Sequence[str]) -> BrokerCertificate:
-    """Create an authority, and a certificate for `hosts` and the loopback addresses that is valid for a year."""
-    subject = f"CN=Odradek CA {secrets.token_hex(4)}"  # unique, so that a client can trust several installations
-    authority = CertificateAuthority(subject, not_after=datetime.now(UTC) + AUTHORITY_LIFETIME)
+def issue_certificate(hosts: Sequence[str], authority_pem: str = "") -> BrokerCertificate:
+    """Create a key, and a certificate for `hosts` and the loopback addresses that is valid for a year.
+
+    Args:
+        authority_pem: The key and the certificate of the issuer. By default, a new authority is created.
+    """
+    if authority_pem:
+        authority = CertificateAuthority(_parse_identity(authority_pem, "the authority"))
+    else:
+        subject = f"CN=Odradek CA {secrets.token_hex(4)}"  # unique, so that a client can trust several installations
+        authority = CertificateAuthority(subject, not_after=datetime.now(UTC) + AUTHORITY_LIFETIME)
     identity = authority.issue_server("CN=Odradek broker", hosts=list(dict.fromkeys([*hosts, *LOOPBACK_NAMES])))
     return BrokerCertificate(identity, authority.certificate_pem, authority)
 
@@ -42,11 +49,15 @@ def issue_certificate(hosts: Sequence[str]) -> BrokerCertificate:
 def load_identity(*paths: Path) -> Identity:
     """Read an unencrypted key and its certificate chain from PEM files. Raises InvalidSslConfig or OSError."""
     text = "\n".join(path.read_text("latin-1") for path in dict.fromkeys(paths))
+    return _parse_identity(text, " and ".join(map(str, dict.fromkeys(paths))))
+
+
+def _parse_identity(text: str, source: str) -> Identity:
     try:
         [entry] = load_keystore(_describe_keystore(text))
     except InvalidSslConfig as error:
         reason = str(error).partition(": ")[2] or error
-        raise InvalidSslConfig(f"cannot load {' and '.join(map(str, dict.fromkeys(paths)))}: {reason}") from None
+        raise InvalidSslConfig(f"cannot load {source}: {reason}") from None
     return Identity(cast(Any, entry.key), entry.chain[0], tuple(entry.chain[1:]))
 
 

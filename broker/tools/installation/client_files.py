@@ -10,6 +10,7 @@ import re
 import secrets
 import shlex
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -17,12 +18,32 @@ from typing import NamedTuple
 from odradek._files import write_file
 from odradek._properties import format_properties
 from odradek.broker.client.config import URL_PROPERTY
-from odradek.broker.security.jaas import SCRAM_LOGIN_MODULE, quote_option
+from odradek.broker.security.jaas import SCRAM_LOGIN_MODULE, JaasError, parse_jaas_config, quote_option
 
 DEFAULT_MECHANISM = "SCRAM-SHA-512"
+BROKER_USER = "odradek-broker"
+"""The login with which the members of a generated cluster connect to each other."""
 
 _HEADER = "# `odradek users set-password` replaces this file. A path is relative to the client's working directory.\n"
+_JAVA_FAILOVER_SETTINGS = {
+    "request.timeout.ms": "10000",
+    "socket.connection.setup.timeout.ms": "5000",
+    "socket.connection.setup.timeout.max.ms": "5000",
+    "metadata.max.age.ms": "5000",
+}
+"""With the defaults, a client waits for about a minute for a silent machine whose partitions have already moved."""
+_LIBRDKAFKA_FAILOVER_SETTINGS = {
+    "socket.timeout.ms": "10000",
+    "socket.connection.setup.timeout.ms": "5000",
+    "topic.metadata.refresh.interval.ms": "5000",
+}
+_FAILOVER_VARIABLES = {
+    "KAFKA_REQUEST_TIMEOUT_MS": "10000",
+    "KAFKA_CONNECTION_TIMEOUT_MS": "5000",
+    "KAFKA_METADATA_MAX_AGE_MS": "5000",
+}
 _PRODUCER_SETTINGS = "enable.idempotence=true\n"
+_CLUSTER_PRODUCER_SETTINGS = "request.timeout.ms=10000\n"
 _TRANSACTION_SETTINGS = """\
 # Without this setting, a transaction hangs after a broker restart (librdkafka issue 5511).
 # Remove it for librdkafka before 2.10, which does not need it.
@@ -38,6 +59,19 @@ connections.max.idle.ms=2000
 def generate_password() -> str:
     """Return a password with 192 random bits that needs no escaping."""
     return secrets.token_hex(24)
+
+
+def format_credentials(passwords: Mapping[str, str]) -> str:
+    """Return a value for `odradek.add.scram`, given generated passwords by user name."""
+    return " ".join(f"{DEFAULT_MECHANISM}=[name={user},password={password}]" for user, password in passwords.items())
+
+
+def find_password(properties: Mapping[str, str], user: str) -> str:
+    """Return a user's password from the properties of a Java file, or an empty string if they lack it."""
+    with suppress(JaasError):
+        options = parse_jaas_config(properties.get("sasl.jaas.config", "")).options
+        return options.get("password", "") if options.get("username") == user else ""
+    return ""
 
 
 class ClientPaths(NamedTuple):
@@ -64,7 +98,7 @@ class ClientFiles:
     Attributes:
         ca_pem: The certificates to trust. If it is empty, clients use the authorities of their system.
         url: The broker's HTTP server, which only an administrator needs.
-        registry_url: The built-in schema registry, if it is enabled.
+        registry_url: The comma-separated URLs of the built-in schema registry, if it is enabled.
     """
 
     user: str
@@ -76,12 +110,19 @@ class ClientFiles:
     url: str = ""
     registry_url: str = ""
 
+    @property
+    def is_for_cluster(self) -> bool:
+        """Whether clients can fail over to another broker."""
+        return "," in self.bootstrap_servers
+
     def format_java(self) -> str:
         """Return a Java properties file. It refers to no other file, so it can be copied anywhere."""
         login = f"username={quote_option(self.user)} password={quote_option(self.password)}"
         properties = self._get_common_properties() | {"sasl.jaas.config": f"{SCRAM_LOGIN_MODULE} required {login};"}
         # A consumer that may not create a missing topic would fail instead of waiting for it.
         properties["allow.auto.create.topics"] = "false"
+        if self.is_for_cluster:
+            properties |= _JAVA_FAILOVER_SETTINGS
         if self.ca_pem:
             for prefix in ("", "schema.registry.") if self.registry_url else ("",):
                 properties[f"{prefix}ssl.truststore.type"] = "PEM"
@@ -97,20 +138,27 @@ class ClientFiles:
         properties = self._get_common_properties() | {"sasl.username": self.user, "sasl.password": self.password}
         if self.ca_pem:
             properties["ssl.ca.location"] = paths.ca.name
-        common = _HEADER + "".join(f"{name}={value}\n" for name, value in properties.items())  # it has no escapes
-        workarounds = _TRANSACTION_SETTINGS + (_CLUSTER_TRANSACTION_SETTINGS if "," in self.bootstrap_servers else "")
         variables = {f"KAFKA_{name.upper().replace('.', '_')}": value for name, value in properties.items()}
+        producer, workarounds = _PRODUCER_SETTINGS, _TRANSACTION_SETTINGS
+        if self.is_for_cluster:
+            properties |= _LIBRDKAFKA_FAILOVER_SETTINGS
+            variables |= _FAILOVER_VARIABLES
+            producer += _CLUSTER_PRODUCER_SETTINGS
+            workarounds += _CLUSTER_TRANSACTION_SETTINGS
+        common = _HEADER + "".join(f"{name}={value}\n" for name, value in properties.items())  # it has no escapes
         if self.registry_url:  # librdkafka rejects unknown properties, so its files cannot have these
             variables["SCHEMA_REGISTRY_URL"] = self.registry_url
             variables["SCHEMA_REGISTRY_USER_INFO"] = f"{self.user}:{self.password}"
         written = [
-            _write(paths.java, self.format_java()),
-            _write(paths.librdkafka, common),
-            _write(paths.producer, common + _PRODUCER_SETTINGS),
-            _write(paths.transactional, common + _PRODUCER_SETTINGS + workarounds),
-            _write(paths.environment, _HEADER + "".join(_format_variable(*each) for each in variables.items())),
+            write_user_file(paths.java, self.format_java()),
+            write_user_file(paths.librdkafka, common),
+            write_user_file(paths.producer, common + producer),
+            write_user_file(paths.transactional, common + producer + workarounds),
+            write_user_file(
+                paths.environment, _HEADER + "".join(_format_variable(*each) for each in variables.items())
+            ),
         ]
-        return [*written, _write(paths.ca, self.ca_pem, 0o644)] if self.ca_pem else written
+        return [*written, write_user_file(paths.ca, self.ca_pem, 0o644)] if self.ca_pem else written
 
     def find_foreign_file(self, paths: ClientPaths, properties: Mapping[str, str]) -> Path | None:
         """Return an existing file that was not generated for this user and one of these brokers.
@@ -140,7 +188,7 @@ def _format_variable(name: str, value: str) -> str:
     return f"# For docker run --env-file, remove the shell quoting from the next line.\n{name}={shlex.quote(value)}\n"
 
 
-def _write(path: Path, text: str, mode: int = 0o600) -> Path:
+def write_user_file(path: Path, text: str, mode: int = 0o600) -> Path:
     """Write a file. Under `sudo`, it gets another owner only if no other user could have arranged that."""
     directory, owner = path.parent.stat(), None
     if directory.st_uid == 0 and not directory.st_mode & 0o022:

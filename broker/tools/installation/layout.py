@@ -11,7 +11,7 @@ import os
 import pwd
 import shlex
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,18 +20,29 @@ from odradek._files import sync_directory, write_file
 from odradek._program import get_program
 from odradek.broker.tools.installation import restic, templates
 from odradek.broker.tools.installation.certificates import AUTHORITY_FILE, KEYSTORE_FILE, BrokerCertificate
-from odradek.broker.tools.installation.client_files import DEFAULT_MECHANISM, ClientFiles, generate_password
+from odradek.broker.tools.installation.client_files import (
+    DEFAULT_MECHANISM,
+    ClientFiles,
+    format_credentials,
+    generate_password,
+)
 from odradek.config.listeners import format_local_address
 from odradek.config.loader import INIT_HEADER
+from odradek.config.sources import read_properties
 
 ADMIN, METRICS_USER = "admin", "prometheus"
 CONFIG_FILE, ADMIN_FILE, CA_FILE = "server.properties", "admin.properties", "ca.pem"
+PROMETHEUS_FILE, METRICS_PASSWORD_FILE = "prometheus/prometheus.yml", "prometheus/odradek.password"
 STAGING_DIR = ".init"
 SERVICE_ENTRIES = (CONFIG_FILE, ADMIN_FILE, "backups", "data", "tls")
 """The entries that belong to the service's user. That user cannot change the others, such as the unit files."""
 
-FormatStorage = Callable[[Path, dict[str, str]], None]
-"""Formats the log directories of a config file, and creates SCRAM users from passwords by user name."""
+UNITS = (
+    "odradek.service",
+    *("odradek-backup.service", "odradek-backup.timer", "odradek-backup-retry.timer"),
+    *("odradek-renew.service", "odradek-renew.timer"),
+)
+"""The units of single nodes and of cluster members."""
 
 
 class InstallationError(Exception):
@@ -46,9 +57,16 @@ def read_options(directory: Path) -> list[str] | None:
     return None
 
 
+def is_member(directory: Path) -> bool:
+    """Return whether a directory has the config of a cluster member, or raise InvalidConfig."""
+    path = directory / CONFIG_FILE
+    url = read_properties(str(path)).get("odradek.cluster.postgres.url") if path.exists() else None
+    return url is not None and bool(url.text)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Installation:
-    """The settings of an installation.
+    """The settings of a single node.
 
     Attributes:
         directory: An absolute path that needs no quoting, as is `backup_dir`.
@@ -58,6 +76,7 @@ class Installation:
         backup_dir: Holds the archive, or is the restic repository if that is local.
         has_authority: Whether the installation issues its own certificate.
         disk_budget_percent: -1 for no disk budget.
+        format_storage: Formats the log directories of a config file, given the value of `--add-scram`.
     """
 
     directory: Path
@@ -72,6 +91,7 @@ class Installation:
     has_authority: bool
     disk_budget_percent: int
     is_retention_strict: bool
+    format_storage: Callable[[str, str], None]
 
     @property
     def address(self) -> str:
@@ -88,7 +108,7 @@ class Installation:
         """The URL of the schema registry, or an empty string if it is disabled."""
         return f"https://{format_local_address(self.hosts[0], self.registry_port)}" if self.registry_port else ""
 
-    def create(self, certificate: BrokerCertificate, format_storage: FormatStorage) -> None:
+    def create(self, certificate: BrokerCertificate) -> None:
         """Create the files, or finish an interrupted command.
 
         Raises:
@@ -113,15 +133,17 @@ class Installation:
                     raise InstallationError(f"{directory} must be empty, but contains {others[0]}; nothing was changed")
                 if staging.exists():
                     shutil.rmtree(staging)
-                self._stage(staging, certificate, format_storage)
+                try:
+                    self._stage(staging, certificate)
+                except Exception:
+                    shutil.rmtree(staging, ignore_errors=True)
+                    raise
             if staging.exists():
                 self._move_into_place(staging)
 
-    def _stage(self, staging: Path, certificate: BrokerCertificate, format_storage: FormatStorage) -> None:
+    def _stage(self, staging: Path, certificate: BrokerCertificate) -> None:
         for name in ("", "tls", "prometheus", "systemd"):
             (staging / name).mkdir()
-        if self.backup_dir == self.directory / "backups":
-            (staging / "backups").mkdir()
         identity, ca_pem, authority = certificate
         identity.write_keystore(staging / KEYSTORE_FILE)
         if authority is not None:
@@ -130,7 +152,7 @@ class Installation:
             for name in (CA_FILE, "prometheus/odradek.ca.pem"):
                 write_file(staging / name, ca_pem, 0o644)
 
-        passwords = {user: generate_password() for user in (ADMIN, METRICS_USER)}
+        passwords = self._choose_passwords()
         url = f"https://{self.http_address}"
         admin = ClientFiles(
             user=ADMIN,
@@ -141,27 +163,39 @@ class Installation:
             registry_url=self.registry_url,
         )
         write_file(staging / ADMIN_FILE, admin.format_java())
-        write_file(staging / "prometheus/odradek.password", passwords[METRICS_USER])
+        write_file(staging / METRICS_PASSWORD_FILE, passwords[METRICS_USER])
         scrape_config = templates.PROMETHEUS_CONFIG.format(
             http_address=self.http_address,
             tls_config="{ca_file: odradek.ca.pem}" if ca_pem else "{}",
             metrics_user=METRICS_USER,
         )
-        write_file(staging / "prometheus/prometheus.yml", scrape_config, 0o644)
-        write_file(staging / "prometheus/odradek-backup-alerts.yml", templates.PROMETHEUS_ALERTS, 0o644)
+        write_file(staging / PROMETHEUS_FILE, scrape_config, 0o644)
         for name, text in self._format_units().items():
             write_file(staging / "systemd" / name, text, 0o644)
         for name in ("prometheus", "systemd"):
             (staging / name).chmod(0o755)
 
         draft = write_file(staging / f"{CONFIG_FILE}.draft", self._format_config())
-        format_storage(draft, passwords)
+        self._stage_storage(draft, passwords)
         draft.rename(staging / CONFIG_FILE)
         sync_directory(staging)
 
+    def _choose_passwords(self) -> dict[str, str]:
+        return {user: generate_password() for user in (ADMIN, METRICS_USER)}
+
+    def _stage_storage(self, draft: Path, passwords: Mapping[str, str]) -> None:
+        """Create the storage of the config `draft`, with its first users, and the files for its backups."""
+        if self.backup_dir == self.directory / "backups":
+            (draft.parent / "backups").mkdir()
+        write_file(draft.parent / "prometheus/odradek-backup-alerts.yml", templates.PROMETHEUS_ALERTS, 0o644)
+        self.format_storage(str(draft), format_credentials(passwords))
+
+    def _format_header(self) -> str:
+        return INIT_HEADER + ascii(shlex.join(self.options))[1:-1]
+
     def _format_config(self) -> str:
         return templates.SERVER_PROPERTIES.format(
-            header=INIT_HEADER + ascii(shlex.join(self.options))[1:-1],
+            header=self._format_header(),
             port=self.port,
             address=self.address,
             http_port=self.http_port,
@@ -189,16 +223,25 @@ class Installation:
                 url=f"https://{address}",
                 sandbox=templates.SANDBOX.format(user=self.user.pw_name),
             )
-            for name, template in (
-                ("odradek.service", templates.BROKER_SERVICE),
-                (
-                    "odradek-backup.service",
-                    templates.BACKUP_SERVICE + (templates.RESTIC_SETTINGS if self.repository else ""),
-                ),
-                ("odradek-backup.timer", templates.BACKUP_TIMER),
-                ("odradek-backup-retry.timer", templates.BACKUP_RETRY_TIMER),
-            )
+            for name, template in self._list_unit_templates().items()
         }
+
+    def _list_unit_templates(self) -> dict[str, str]:
+        return {
+            "odradek.service": templates.BROKER_SERVICE,
+            "odradek-backup.service": templates.BACKUP_SERVICE + (templates.RESTIC_SETTINGS if self.repository else ""),
+            "odradek-backup.timer": templates.BACKUP_TIMER,
+            "odradek-backup-retry.timer": templates.BACKUP_RETRY_TIMER,
+        }
+
+    def check_options(self) -> None:
+        """Raise InstallationError if the existing installation was created with other options."""
+        if (options := read_options(self.directory)) != self.options:
+            raise InstallationError(
+                f"{self.directory} already has a config with other options ({shlex.join(options or ['unknown'])}); "
+                "nothing was changed. Use an empty directory, or edit server.properties"
+                + (f": odradek.schema.registry.listener=0.0.0.0:{self.registry_port}" if self.registry_port else "")
+            )
 
     def update(self) -> bool:
         """Add the restic repository and update the units after `create`. Return whether a unit has changed.
@@ -206,24 +249,33 @@ class Installation:
         Raises:
             InstallationError: The installation has other options, or another repository.
         """
-        if (options := read_options(self.directory)) != self.options:
-            raise InstallationError(
-                f"{self.directory} already has a config with other options ({shlex.join(options or ['unknown'])}); "
-                "nothing was changed. Use an empty directory, or edit server.properties"
-                + (f": odradek.schema.registry.listener=0.0.0.0:{self.registry_port}" if self.registry_port else "")
-            )
+        self.check_options()
         if self.repository and (installed := restic.ResticRepository.load(self.directory)) is None:
             self.repository.install(self.directory)
         elif self.repository and installed and not self.repository.matches(installed):
             script = self.directory / restic.DIRECTORY / restic.SCRIPT_FILE
             raise InstallationError(f"--restic and its password must match {script}; to change them, edit that file")
-        has_changed = False
-        for name, text in self._format_units().items():
+        units, has_changed = self._format_units(), False
+        for name in UNITS:
             path = self.directory / "systemd" / name
-            if not (path.exists() and path.read_text() == text):
-                write_file(path, text, 0o644)
+            if name not in units:
+                path.unlink(missing_ok=True)
+            elif not (path.exists() and path.read_text() == units[name]):
+                write_file(path, units[name], 0o644)
                 has_changed = True
         return has_changed
+
+    def describe_update(self, has_changed: bool) -> list[str]:
+        """Return the lines that report the result of `update`."""
+        return [
+            f"The installation in {self.directory} already exists. "
+            + ("Updated its units." if has_changed else "No change."),
+            "",
+            "If you have edited an installed unit, first move your changes to `sudo systemctl edit UNIT`. Then run:",
+            "",
+            f"    sudo cp --backup {self.directory}/systemd/* /etc/systemd/system/",
+            "    sudo systemctl daemon-reload",
+        ]
 
     def _move_into_place(self, staging: Path) -> None:
         for source in sorted(staging.iterdir(), key=lambda path: path.name == CONFIG_FILE):

@@ -38,6 +38,11 @@ odradek.log.retention.strict={is_retention_strict}
 odradek.log.dir.max.percent={disk_budget_percent}
 """
 
+CLUSTER_COMMENT = """
+# This broker is a member of a cluster. Its log directories are only a cache, and it logs in to the other members.
+# Make any change to the security settings or the topic defaults on every member.
+"""
+
 PROMETHEUS_CONFIG = """\
 # Use this file as Prometheus's config, or add its entries to yours. Paths are relative to Prometheus's config file.
 rule_files: ["*alerts.yml"]
@@ -121,6 +126,30 @@ PrivateUsers=yes
 WantedBy=multi-user.target
 """
 
+MEMBER_SETTINGS = """
+[Unit]
+# At shutdown, the broker hands its partitions over while a database on this machine is still running.
+After=patroni.service postgresql.service
+
+[Service]
+EnvironmentFile=-{directory}/bucket.env
+"""
+"""This is appended to BROKER_SERVICE."""
+
+RENEWAL_SERVICE = """\
+[Unit]
+Description=Odradek certificate renewal
+RequiresMountsFor={directory}
+
+[Service]
+Type=oneshot
+ExecStart={program} init {directory} --renew
+SyslogIdentifier=odradek-renew
+
+ReadWritePaths={directory}/tls
+{sandbox}
+"""
+
 BACKUP_SERVICE = """\
 [Unit]
 Description=Odradek backup and certificate renewal
@@ -179,9 +208,9 @@ OnActiveSec=1h
 Unit=odradek-backup.service
 """
 
-BACKUP_TIMER = """\
+_DAILY_TIMER = """\
 [Unit]
-Description=Daily Odradek backup and certificate renewal
+Description=Daily Odradek %s
 
 [Timer]
 OnCalendar=daily
@@ -190,3 +219,5 @@ Persistent=true
 [Install]
 WantedBy=timers.target
 """
+BACKUP_TIMER = _DAILY_TIMER % "backup and certificate renewal"
+RENEWAL_TIMER = _DAILY_TIMER % "certificate renewal"

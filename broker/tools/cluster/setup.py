@@ -1,0 +1,120 @@
+"""The steps of `odradek init` that use the cluster's database.
+
+Each raises MigrationError, ClusterError or StorageError if the database or the object store is unfit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from typing import Final
+
+import asyncpg
+
+from odradek.broker.cluster.connection import CONNECTIONS_ADVICE, DatabaseConnection, transaction
+from odradek.broker.cluster.connector import Connector
+from odradek.broker.cluster.controller import EPOCH
+from odradek.broker.cluster.database_durability import REPLICATED_STORAGE_KEY, read_durability
+from odradek.broker.cluster.errors import DatabaseUnavailable
+from odradek.broker.cluster.schema import FIRST_VERSION, ensure_schema, lock_schema, read_version
+from odradek.broker.cluster.startup import check_sessions, claim_store
+from odradek.broker.metadata.features import METADATA_VERSION
+from odradek.broker.metadata.snapshot import encode_snapshot
+from odradek.broker.tools.cluster.session import (
+    POSTGRES_URL_KEY,
+    MigrationError,
+    begin_import,
+    complete_import,
+    connect,
+    read_cluster,
+    read_complete_cluster,
+)
+from odradek.config.resolver import ConfigResolver
+from odradek.protocol.stored.cluster import FeatureLevelRecord
+from odradek.storage.env.clock import SystemClock
+
+CONNECTIONS_PER_BROKER: Final = 16
+_NEW_CLUSTER: Final = "odradek init"
+"""Takes the place of an import's fingerprint."""
+
+
+async def check_database(resolver: ConfigResolver, warn: Callable[[str], None]) -> None:
+    """Check the login, the free connections and the durability settings. Too few standbys cause only a warning."""
+    url = resolver.get(POSTGRES_URL_KEY)
+    with ExitStack() as stack:
+        connector = Connector(url)
+        first, *others = (
+            stack.enter_context(closing(DatabaseConnection(connector, f"odradek init {number}")))
+            for number in range(CONNECTIONS_PER_BROKER)
+        )
+        try:
+            await first.fetch_once("SELECT 1")
+        except DatabaseUnavailable as error:
+            remedy = "check the URL's hosts and ports, the firewall, and that PostgreSQL listens on that address"
+            raise MigrationError(f"{error}; {remedy}") from None
+        durability = await read_durability(first, url, is_storage_replicated=resolver.get(REPLICATED_STORAGE_KEY))
+        for count, connection in enumerate(others, 1):
+            try:
+                await connection.fetch_once("SELECT 1")
+            except DatabaseUnavailable:
+                raise MigrationError(
+                    f"PostgreSQL accepts only {count} more connections; {CONNECTIONS_ADVICE}, in max_connections, in "
+                    "the user's CONNECTION LIMIT and in PgBouncer's default_pool_size"
+                ) from None
+    async with connect(resolver) as context:
+        await check_sessions(context.database)
+    risks = list(durability.find_risks())
+    exception = "If your provider replicates the database's storage instead, use --replicated-storage."
+    if unsafe := [f"{risk.description} {risk.remedy}" for risk in risks if risk.kind == "setting"]:
+        raise MigrationError(" ".join([*unsafe, exception]))
+    for risk in risks:
+        warn(f"{risk.description} {risk.remedy} {exception if risk.kind == 'standby' else ''}".strip())
+
+
+async def create_cluster(resolver: ConfigResolver, cluster_id: str, records: Sequence[object]) -> None:
+    """Create a cluster with its first metadata, as an import of no partitions. It can be repeated until it succeeds."""
+    async with connect(resolver) as context:
+        database, connection = context.database, context.database.metadata_connection
+        if await connection.run(read_version):
+            state = await read_cluster(database, FIRST_VERSION)
+            if state.is_active or state.has_metadata or state.import_source not in (None, _NEW_CLUSTER):
+                raise MigrationError(
+                    f"the database already holds cluster {state.cluster_id}; use --join to add a member to it, or "
+                    "use an empty database"
+                )
+        if not context.config.is_store_in_database:
+            await context.store.get_owner()  # `claim_store` would wait for an unreachable store
+        await claim_store(context, await ensure_schema(connection, cluster_id, is_active=False))
+        await context.store.probe(context.writer.node_id, is_strict=True)
+        await begin_import(database, _NEW_CLUSTER)
+        levels = {record.name: record.feature_level for record in records if isinstance(record, FeatureLevelRecord)}
+        now_ms = SystemClock().now_ms()
+        snapshot = encode_snapshot(
+            iter(records),
+            metadata_version=levels[METADATA_VERSION],
+            epoch=EPOCH,
+            last_timestamp_ms=now_ms,
+            now_ms=now_ms,
+        )
+        await complete_import(database, len(records), snapshot)
+
+
+async def reserve_node_id(resolver: ConfigResolver, node_id: int | None = None) -> int:
+    """Check the cluster and its store, and return `node_id` or else an id that no broker has used or reserved.
+
+    The reservation is the row of a writer that has never been live.
+    """
+    query = """
+        INSERT INTO odradek.writers (writer_id, node_id, is_live, session_timeout_ms)
+        SELECT $1, coalesce($2, greatest(max(node_id), 0) + 1), false, 0 FROM odradek.writers RETURNING node_id
+    """
+
+    async def reserve(session: asyncpg.Connection) -> int:
+        async with transaction(session):
+            await lock_schema(session)
+            return int(await session.fetchval(query, context.writer.id, node_id))
+
+    async with connect(resolver) as context:
+        if not (cluster := await read_complete_cluster(context)).is_active:
+            raise MigrationError(f"cluster {cluster.cluster_id} has been exported, so no broker can join it")
+        return await context.database.metadata_connection.run(reserve)

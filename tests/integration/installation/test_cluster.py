@@ -1,0 +1,365 @@
+"""`odradek init` creates, grows and extends a secured cluster without an editor (GROW-01 to GROW-04)."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import ssl
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+from urllib.request import Request, urlopen
+
+import pytest
+
+from odradek._version import VERSION
+from odradek.broker.tools.cli.client_options import read_property_file
+from odradek.broker.tools.installation import certificates
+from odradek.testing.postgres import PostgresServer
+from tests.support.checkers.guides import TIMEOUT_S, Terminal
+from tests.support.checkers.history.nemesis import ReplicatedPostgres
+from tests.support.clients import cli
+from tests.support.clients.http_client import basic
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.tool_host import CommandResult
+from tests.support.runner.ports import free_port
+from tests.support.services.hosted_postgres import Tenant, run_pgbouncer
+from tests.support.services.postgres import Postgres, find_program
+from tests.support.services.seaweedfs import S3Location
+
+pytestmark = [pytest.mark.single_node("starts its own brokers"), pytest.mark.external, pytest.mark.slow]
+
+SAFE_SETTINGS = {"fsync": "on", "full_page_writes": "on"}
+UNCHECKED = "--replicated-storage"  # the shared server has fsync off
+ODRADEK = (sys.executable, "-m", "odradek")
+
+
+class Machine:
+    """An installation whose listeners use the loopback address 127.0.0.N."""
+
+    def __init__(self, number: int, stack: ExitStack, ports: tuple[int, int]) -> None:
+        self.directory = Path(f"machine-{number}").absolute()
+        self.host, (self.port, self.http_port) = f"127.0.0.{number}", ports
+        self.address = f"{self.host}:{self.port}"
+        self.config = self.directory / "server.properties"
+        self.login = ("--command-config", str(self.directory / "admin.properties"))
+        self._process: subprocess.Popen[bytes] | None = None
+        stack.callback(self.kill)
+
+    def init(self, *arguments: object, stdin: str = "", status: int = 0) -> CommandResult:
+        """Run the command in its own process, because it changes its environment."""
+        command = [*ODRADEK, "init", str(self.directory), *map(str, arguments)]
+        result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+        assert result.returncode == status and "Traceback" not in result.stderr, result
+        return CommandResult(result.returncode, result.stdout, result.stderr)
+
+    def create(self, *arguments: object, status: int = 0) -> CommandResult:
+        ports = ("--port", self.port, "--http-port", self.http_port)
+        result = self.init("--host", self.host, "--user", os.geteuid(), *ports, *arguments, status=status)
+        if not status:
+            self.config.write_text(self.config.read_text().replace("0.0.0.0", self.host))
+        return result
+
+    def join(self, other: Machine, *arguments: object, status: int = 0) -> CommandResult:
+        join_file = other.init("--write-join-file", "-").out
+        options = ("--host", self.host, "--user", os.geteuid(), "--join", "-")
+        return self.init(*options, *arguments, stdin=join_file, status=status)
+
+    def start(self) -> None:
+        """Run the command of the service, with its environment file."""
+        unit = (self.directory / "systemd/odradek.service").read_text()
+        [command] = re.findall("ExecStart=(.*)", unit)
+        sources = "".join(f"test ! -e {path} || . {path}; " for path in re.findall("EnvironmentFile=-(.*)", unit))
+        with (log := self.directory.with_suffix(".log")).open("w") as output:
+            self._process = process = subprocess.Popen(
+                ["sh", "-aec", f"{sources}exec {command}"], stdout=output, stderr=output
+            )
+        eventually(lambda: process.poll() is not None or "Server started" in log.read_text(), timeout_s=TIMEOUT_S)
+        assert process.poll() is None, log.read_text()
+
+    def stop(self) -> None:
+        assert self._process is not None
+        self._process.terminate()
+        assert self._process.wait(TIMEOUT_S) == 0
+
+    def kill(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+
+    def run(self, *arguments: str) -> str:
+        return cli.run(*arguments, *self.login)
+
+    def check(self, name: str) -> list[tuple[str, str]]:
+        """Return the level and the text of the lines of `status` that have a name."""
+        checks = json.loads(cli.run_unchecked("status", "--json", *self.login).out)["checks"]
+        return [(each["level"], f"{each['detail']} {each['nextStep']}") for each in checks if each["name"] == name]
+
+    def list_secrets(self) -> set[str]:
+        """Return the generated passwords in each file, with the file's name."""
+        files = (path for path in self.directory.rglob("*") if path.is_file() and "data" not in path.parts)
+        return {f"{path.name} {word}" for path in files for word in re.findall("[0-9a-f]{48}", path.read_text())}
+
+
+@pytest.fixture
+def machines() -> Iterator[list[Machine]]:
+    with ExitStack() as stack:
+        ports = free_port(), free_port()
+        yield [Machine(number, stack, ports) for number in (1, 2, 3)]
+
+
+@pytest.fixture
+def url(postgres: Postgres) -> str:
+    return Tenant(postgres, has_schema=True).url
+
+
+def produce(user: str, *values: str) -> None:
+    command = [*ODRADEK, "produce", "orders", "--command-config", f"{user}.properties"]
+    subprocess.run(command, input="\n".join(values), text=True, timeout=TIMEOUT_S, check=True)
+
+
+def consume(user: str, *arguments: str) -> list[str]:
+    options = ("--from-beginning", "--exit-at-end", "--command-config", f"{user}.properties")
+    return sorted(cli.run("consume", "orders", *options, *arguments).split())
+
+
+def create_shop(machine: Machine) -> None:
+    machine.run("users", "create", "shop", "--produce", "orders", "--consume", "orders", "--group", "shop")
+    machine.run("topics", "create", "orders", "--partitions", "3", "--replication-factor", "1")
+
+
+def test_a_cluster_outlives_its_first_member(machines: list[Machine], url: str) -> None:
+    first, second, third = machines
+    first.create("--postgres", url, UNCHECKED, "--strict-retention")
+    first.config.write_text(first.config.read_text().replace("hours=168", "hours=720"))
+    first.start()
+    assert first.check("failover")[0][0] == "warning" and "Only one broker" in first.check("failover")[0][1]
+    for machine in (second, third):  # neither has started when the other one gets its id
+        assert "cannot list" not in machine.join(first).err
+    second.start()
+    third.start()
+    configs = [read_property_file(str(machine.config)) for machine in machines]
+    assert [config["node.id"] for config in configs] == ["1", "2", "3"]
+    assert {(each["log.retention.hours"], each["odradek.log.retention.strict"]) for each in configs} == {
+        ("720", "true")
+    }
+    keys = [certificates.load_identity(machine.directory / certificates.KEYSTORE_FILE) for machine in machines]
+    assert len({identity.key_pem() for identity in keys}) == 3
+    secrets = first.list_secrets()
+    assert len({each.split()[1] for each in secrets}) == len(secrets) == 3 and third.list_secrets() == secrets
+
+    first.init()
+    targets = [f"{machine.host}:{machine.http_port}" for machine in machines]
+    assert json.dumps(targets) in (first.directory / "prometheus/prometheus.yml").read_text()
+    context = ssl.create_default_context(cafile=first.directory / "prometheus/odradek.ca.pem")
+    login = basic("prometheus", (first.directory / "prometheus/odradek.password").read_text())
+    for target in targets:
+        with urlopen(Request(f"https://{target}/metrics", headers={"Authorization": login}), context=context) as page:
+            assert b"odradek_cluster_partitions" in page.read()
+    members = first.check("member")
+    assert [level for level, _ in members] == ["ok"] * 3 and first.check("failover")[0][0] == "unknown"
+    for machine, identity, (_, text) in zip(machines, keys, members, strict=True):
+        assert machine.address in text and VERSION in text
+        assert f"{identity.certificate.not_valid_after_utc:%Y-%m-%d}" in text
+
+    create_shop(second)
+    second.run("topics", "create", "replicated", "--partitions", "3", "--replication-factor", "3")
+    produce("shop", "a", "b")
+    first.kill()
+    eventually(lambda: "unregister --id 1" in first.check("member")[0][1], timeout_s=TIMEOUT_S, interval_s=1)
+    produce("shop", "c")
+    assert consume("shop") == ["a", "b", "c"]
+    second.run("users", "update-files", "shop")
+    assert first.address in Path("shop.env").read_text()  # it may return
+
+    shutil.rmtree(first.directory)
+    assert "valid until" in third.init("--renew", "400").out
+    renewed = certificates.load_identity(third.directory / certificates.KEYSTORE_FILE).certificate
+    renewed.verify_directly_issued_by(certificates.load_identity(second.directory / "tls/ca.key").certificate)
+    assert renewed != keys[2].certificate
+    assert "replicated" in second.run("topics", "describe", "--under-replicated-partitions")
+    second.run("cluster", "unregister", "--id", "1")
+    assert not second.run("topics", "describe", "--under-replicated-partitions")
+    second.init()
+    assert first.host not in (second.directory / "prometheus/prometheus.yml").read_text()
+    first.join(third)
+    first.start()
+    assert [(level, text.split()[1]) for level, text in first.check("member")] == [("ok", n) for n in "234"]
+    assert consume("shop") == ["a", "b", "c"]
+
+
+def test_the_login_of_the_brokers_and_the_files_of_a_user_are_protected(machines: list[Machine], url: str) -> None:
+    first = machines[0]
+    first.create("--postgres", url, UNCHECKED)
+    first.start()
+    for action in ("set-password", "delete"):
+        assert "log in to each other" in cli.run_expecting_error("users", action, "odradek-broker", *first.login)
+    create_shop(first)
+    old = Path("shop.properties").read_text()
+    first.run("users", "set-password", "shop")
+    current = Path("shop.env").read_text()
+    Path("shop.properties").write_text(old)
+    assert "rejected" in cli.run_expecting_error("users", "update-files", "shop", *first.login)
+    assert Path("shop.env").read_text() == current
+    Path("other").mkdir()
+    assert "missing" in cli.run_expecting_error("users", "update-files", "shop", "--output-dir", "other", *first.login)
+
+
+def test_every_unit_of_a_member_succeeds(machines: list[Machine], url: str) -> None:
+    first = machines[0]
+    first.create("--postgres", url, UNCHECKED)
+    units = {path.name: path.read_text() for path in (first.directory / "systemd").iterdir()}
+    assert sorted(units) == ["odradek-renew.service", "odradek-renew.timer", "odradek.service"]
+    [command] = re.findall("ExecStart=(.*)", units["odradek-renew.service"])
+    subprocess.run(command, shell=True, check=True)
+
+
+def test_a_single_node_grows_into_a_cluster_and_goes_back(machines: list[Machine], url: str) -> None:
+    first, second, _ = machines
+    first.create("--schema-registry", registry_port := free_port())
+    first.start()
+    create_shop(first)
+    produce("shop", "a", "b")
+    assert consume("shop", "--group", "shop") == ["a", "b"]
+    produce("shop", "c")
+    grow = ("--postgres", url, UNCHECKED)
+    assert "stop it first" in first.init(*grow, status=2).err
+    first.stop()
+    single = first.config.read_text()
+
+    # The process ends after the import, but before the config is replaced.
+    script = """import os, sys
+from odradek.broker.tools.cli import main
+sys.addaudithook(lambda event, args: event == "os.rename" and str(args[0]).endswith(".cluster") and os._exit(9))
+main(sys.argv[1:])"""
+    interrupted = subprocess.run([sys.executable, "-c", script, "init", first.directory, *grow], check=False)
+    assert interrupted.returncode == 9 and first.config.read_text() == single
+    assert "Imported" in first.init(*grow).out
+    assert not [*first.directory.glob("systemd/*backup*")]
+    first.init(*grow)
+    assert "another odradek.cluster.postgres.url" in first.init("--postgres", f"{url}x", status=1).err
+    first.start()
+    second.join(first)
+    second.start()
+    assert consume("shop", "--group", "shop") == ["c"]
+    assert [level for level, _ in second.check("member")] == ["ok", "ok"]
+
+    login = read_property_file("shop.properties")["sasl.jaas.config"]
+    second.run("users", "update-files", "shop")
+    updated = read_property_file("shop.properties")
+    assert (updated["sasl.jaas.config"], updated["bootstrap.servers"]) == (login, f"{first.address},{second.address}")
+    assert (
+        updated["schema.registry.url"] == f"https://{first.host}:{registry_port},https://{second.host}:{registry_port}"
+    )
+    produce("shop", "d")
+    first.stop()
+    cli.run("schemas", "list", "--command-config", "shop.properties")
+    second.stop()
+
+    Terminal(first.directory).follow("how-to/cluster-migration", "Go back to a single node")
+    assert first.config.read_text() == single and not [*first.directory.glob("systemd/*renew*")]
+    first.start()
+    assert consume("shop") == ["a", "b", "c", "d"] and consume("shop", "--group", "shop") == ["d"]
+
+
+def test_members_share_a_bucket(machines: list[Machine], url: str, s3_location: S3Location) -> None:
+    first, second, _ = machines
+    variables = "".join(f"{name}={value}\n" for name, value in s3_location.environment.items())
+    Path("bucket.env").write_text(variables.replace("SECRET_ACCESS_KEY=", "SECRET_ACCESS_KEY=wrong"))
+    options = ("--postgres", url, UNCHECKED, "--bucket", s3_location.url, "--bucket-env", "bucket.env")
+    first.create(*options, status=2)
+    Path("bucket.env").write_text(variables)
+    first.create(*options)
+    second.join(first)
+    first.start()
+    create_shop(first)
+    produce("shop", "a")
+    first.stop()
+    second.start()
+    second.run("users", "update-files", "shop")
+    assert consume("shop") == ["a"] and [*s3_location.connect().list("packs")]
+
+
+def test_the_password_of_the_database_is_stored_only_in_private_files(machines: list[Machine]) -> None:
+    first, second, third = machines
+    password = "s3cr3t @/?#&=%+\\${x}"
+    with closing(PostgresServer(SAFE_SETTINGS)) as server:
+        server.start()
+        change = f"ALTER USER CURRENT_USER PASSWORD '{password}'"
+        subprocess.run([find_program("psql"), "-qc", change, server.url()], check=True)
+        url = server.url().replace(f":{server.password}", "")
+        error = first.create("--postgres", url.replace("@", ":s3cr3t@"), status=1).text
+        assert "--postgres-password-file" in error and "s3cr3t" not in error
+        assert "password authentication failed" in first.create("--postgres", url, status=2).err
+        Path("password").write_text(f"{password}\n")
+        result = first.create("--postgres", url, "--postgres-password-file", "password")
+        assert "no synchronous standby" in result.err
+        assert "--join" in third.create("--postgres", url, "--postgres-password-file", "password", status=2).err
+        first.init("--write-join-file", "join")
+        assert Path("join").stat().st_mode & 0o777 == 0o600
+        output = result.text + second.init("--host", second.host, "--user", os.geteuid(), "--join", "join").text
+        second.start()
+        [(level, text)] = second.check("durable")
+        assert level == "warning" and "synchronous_standby_names" in text
+        second.stop()
+    public = [path for path in Path().glob("machine-*/**/*") if path.is_file() and path.stat().st_mode & 0o077]
+    visible = output + "".join(path.read_text("latin-1") for path in [*public, Path("machine-2.log")])
+    assert not re.search("s3cr3t|PRIVATE KEY|[0-9a-f]{48}", visible)
+
+
+def test_an_unfit_database_is_reported_with_its_remedy(
+    machines: list[Machine], postgres: Postgres, tmp_path: Path
+) -> None:
+    first, tenant = machines[0], Tenant(postgres)
+
+    def fail(url: str, *options: str) -> str:
+        [error] = first.create("--postgres", url, *options, status=2).err.splitlines()
+        assert not os.listdir(first.directory)
+        return error
+
+    assert "firewall" in fail(tenant.url_at(free_port()))
+    assert "Set fsync=on" in fail(tenant.url)
+    assert "CREATE SCHEMA odradek AUTHORIZATION" in fail(tenant.url, UNCHECKED)
+    with run_pgbouncer(tenant, tmp_path, "transaction") as port:
+        assert "session mode" in fail(tenant.url_at(port), UNCHECKED)
+    tenant.administer("ALTER USER {0} CONNECTION LIMIT 12")
+    assert "only 12 more connections" in fail(tenant.url, UNCHECKED)
+
+
+@pytest.mark.parametrize("change", [{"format": "other"}, {"admin.properties": ""}, {"server.properties": 1}, None])
+def test_a_damaged_join_file_creates_nothing(machines: list[Machine], url: str, change: Any) -> None:
+    first, second, _ = machines
+    first.create("--postgres", url, UNCHECKED)
+    text = first.init("--write-join-file", "-").out
+    text = json.dumps(json.loads(text) | change) if change else text[:-100]
+    assert "--write-join-file" in second.init("--host", second.host, "--join", "-", stdin=text, status=1).err
+    assert not second.directory.exists()
+
+
+def test_status_follows_the_standbys_of_the_database(machines: list[Machine]) -> None:
+    first, second, _ = machines
+    with ExitStack() as stack:
+        database = ReplicatedPostgres(stack)
+        for server in (database.primary, database.standby):
+            server.settings |= SAFE_SETTINGS
+        database.primary.stop()
+        database.primary.start()
+        tenant = Tenant(database.primary, has_schema=True)
+        first.create("--postgres", tenant.url)
+        second.join(first)
+        first.start()
+        second.start()
+        assert [first.check(name)[0][0] for name in ("durable", "failover")] == ["ok", "ok"]
+        del database.primary.settings["synchronous_standby_names"]
+        database.primary.stop()
+        database.primary.start()
+        eventually(lambda: "asynchronous" in str(first.check("durable")), timeout_s=TIMEOUT_S, interval_s=1)
+        assert [first.check(name)[0][0] for name in ("durable", "failover")] == ["warning", "warning"]
+        setting = "odradek.cluster.postgres.storage.replicated=true"
+        first.run("configs", "alter", "--entity-type", "brokers", "--entity-default", "--add-config", setting)
+        eventually(lambda: first.check("durable")[0][0] == "unknown", timeout_s=TIMEOUT_S, interval_s=1)
