@@ -138,9 +138,8 @@ def test_check_of_a_cluster(terminal: Terminal, postgres: Postgres):
     terminal.save("server.properties", f"odradek.cluster.postgres.url={database}\n")
     with terminal.serving(SERVE):
         terminal.run(PRODUCE_ORDERS)
-        terminal.follow("how-to/cluster", "Check a cluster")
         report = terminal.run("odradek status --url http://127.0.0.1:9404", status=1)
-        assert "as durable as PostgreSQL" in report and "PostgreSQL's own backup" in report
+        assert "no synchronous standby" in report and "PostgreSQL's own backup" in report
         terminal.follow("reference/cluster", "Database size")
 
 
@@ -253,7 +252,7 @@ def test_cluster_migration_and_backup(terminal: Terminal, postgres: Postgres):
     """Moves the same records through a cluster, its dump, an export, a cluster with a bucket, and its snapshot."""
     first, from_dump, with_bucket, from_snapshot = (postgres.url(postgres.create_database()) for _ in range(4))
     store = "file:///var/lib/store"
-    import_node, export, move_to_bucket, activate = code_blocks("how-to/cluster-migration")
+    _, import_node, export, move_to_bucket, activate = code_blocks("how-to/cluster-migration")
     dump, restore, *_ = code_blocks("how-to/cluster-backup")
 
     def run(code: str, database: str) -> None:
