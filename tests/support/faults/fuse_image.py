@@ -48,7 +48,9 @@ def _handle(image: int, control: socket.socket, opcode: int, request_id: int, bo
     position, size = _TRANSFER.unpack_from(body)
     if opcode == _READ:
         return os.pread(image, size, position)
-    if _should_fail(control, request_id, position, size):
+    # Truncating an index writes its last page again. A failure of that write alone would lose nothing.
+    is_change = os.pread(image, size, position) != body[_TRANSFER.size :]
+    if is_change and _should_fail(control, request_id, position, size):
         raise OSError(errno.EIO, "injected")
     return pack("I4x", os.pwrite(image, body[_TRANSFER.size :], position))
 

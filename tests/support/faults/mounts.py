@@ -192,6 +192,9 @@ class LoopDisk:
     def repair(self) -> None:
         """Remount the device contents read-write. No files may be open."""
         if self._is_mounted():
+            # Unmounting writes nothing while the mount namespace of a concurrent test holds a copy of the mount.
+            with contextlib.suppress(OSError), _open_fd(self.path) as directory:
+                _call_libc("syncfs", directory)
             _run("umount", str(self.path))
         copy = self._saved_image or _copy_memfd(self._image)
         os.close(self._image)
