@@ -172,6 +172,7 @@ def broker(tmp_path: Path) -> Iterator[FaultyBroker]:
     """A broker that survives the failure of the topic's log directory."""
     directories = {"log.dirs": f"{tmp_path}/a,{tmp_path}/b", "metadata.log.dir": f"{tmp_path}/metadata"}
     broker = FaultyBroker(tmp_path, directories)
+    (tmp_path / SYNCED_SIZES).write_text("0\n")  # with the journal, the segment may never be synced
     broker.start()
     yield broker
     broker.set_faults()
