@@ -189,9 +189,10 @@ def test_write_error_in_the_copy_of_a_move_loses_nothing(
     workload = start_workload(broker, is_killed=is_killed)
     client = workload.client
     log_dirs.set_move_throttle(client, 100_000)
+    # The fault starts afterwards, because matching its pattern waits for a directory that is being changed.
+    assert log_dirs.move(client, destination, LARGE) == 0
     fail_writes(broker, disk, "other/*-future/*.log", is_killed=is_killed)
     with suppress(Interrupted):
-        assert log_dirs.move(client, destination, LARGE) == 0
         eventually(lambda: (copy := log_dirs.future_log_in(client, destination, LARGE)) and copy.size)
         disk.write_back_failing_files()
         log_dirs.set_move_throttle(client, None)
