@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
@@ -19,7 +20,7 @@ MEASUREMENT_INTERVAL_S: Final = 5.0
 
 _SETTINGS: Final = """
     SELECT ARRAY(SELECT name FROM unnest('{fsync,full_page_writes}'::text[]) name WHERE current_setting(name) = 'off'),
-        current_setting('synchronous_standby_names') <> ''
+        current_setting('synchronous_standby_names')
 """
 _COUNT_STANDBYS: Final = """
     SELECT count(*) FROM pg_stat_replication
@@ -41,14 +42,14 @@ class DatabaseDurability(NamedTuple):
 
     Attributes:
         disabled_settings: Those of `fsync` and `full_page_writes` that are off.
-        is_synchronous: Whether commits wait for a standby.
+        synchronous_count: The number of standbys that a commit waits for.
         standby_count: The connected standbys, or None if the server withholds that.
         host_count: The hosts in the URL. With only one, a proxy or a provider must manage the failover.
         is_storage_replicated: The value of REPLICATED_STORAGE_KEY.
     """
 
     disabled_settings: tuple[str, ...]
-    is_synchronous: bool
+    synchronous_count: int
     standby_count: int | None
     host_count: int
     is_storage_replicated: bool
@@ -64,23 +65,23 @@ class DatabaseDurability(NamedTuple):
                 f"Set {name}=on, and reload PostgreSQL.",
             )
         count = self.standby_count
-        if not self.is_synchronous and count:
+        if not self.synchronous_count and count:
             yield DatabaseRisk(
                 "standby",
                 "PostgreSQL has only asynchronous standbys, so a failover can lose acknowledged records.",
                 "Set synchronous_standby_names, or in Patroni, synchronous_mode and synchronous_mode_strict.",
             )
-        elif not self.is_synchronous:
+        elif not self.synchronous_count:
             yield DatabaseRisk(
                 "standby",
                 "PostgreSQL has no synchronous standby, so losing its disk loses acknowledged records.",
                 "Add a standby, and set synchronous_standby_names.",
             )
-        elif count is not None and count < (2 if self.host_count > 1 else 1):
+        elif count is not None and count < (needed := self.synchronous_count + int(self.host_count > 1)):
             yield DatabaseRisk(
                 "failover",
-                f"PostgreSQL waits for a standby, and {'has no spare one' if count else 'none is connected'}.",
-                "Start the missing standbys. Writes survive the loss of any machine only if there are two.",
+                f"PostgreSQL has too few standbys to accept writes after a failure: {count} instead of {needed}.",
+                "Start or add standbys.",
             )
 
 
@@ -88,13 +89,14 @@ async def read_durability(
     connection: DatabaseConnection, url: str, *, is_storage_replicated: bool
 ) -> DatabaseDurability:
     """Query the primary, and wait while it is unavailable."""
-    [[disabled_settings, is_synchronous]] = await connection.fetch(_SETTINGS)
+    [[disabled_settings, standby_names]] = await connection.fetch(_SETTINGS)
+    number = re.match(r"\s*(?:any|first)?\s*(\d+)\s*\(", standby_names, re.IGNORECASE)
     standby_count = None
     with suppress(ClusterError):  # a managed service may withhold these views
         [[standby_count]] = await connection.fetch(_COUNT_STANDBYS)
     return DatabaseDurability(
         disabled_settings=tuple(disabled_settings),
-        is_synchronous=is_synchronous,
+        synchronous_count=int(number[1]) if number else int(bool(standby_names)),
         standby_count=standby_count,
         host_count=len(parse_url(url).get("host", "").split(",")),
         is_storage_replicated=is_storage_replicated,

@@ -91,10 +91,11 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _check_combinations(parser: CommandParser, options: Namespace) -> None:
-    changes = (*CREATION_OPTIONS, "restic", "postgres", "join")
+    changes = (*CREATION_OPTIONS, "restic", "postgres", "join", "single-node")
     for name, others in (
         ("renew", changes),
         ("write-join-file", (*changes, "host", "certificate", "renew")),
+        ("single-node", ("postgres", "join", "host")),
         ("postgres", ("backup-dir", "restic", "join")),
         ("join", ("backup-dir", "restic", "ca", "disk-budget", "strict-retention")),
     ):
@@ -192,6 +193,7 @@ def _build_parser() -> CommandParser:
     )
     add("--write-join-file", metavar="FILE", help="only write this member's secrets for --join; - is standard output")
     add("--join", metavar="FILE", help="add a member with the settings and ports of another one; - is standard input")
+    add("--single-node", action="store_true", help="export a stopped cluster to this member, and make it a single node")
     add(
         "--renew",
         nargs="?",
@@ -259,6 +261,8 @@ def _find_user(name: str | None) -> pwd.struct_passwd:
 def _create(options: Namespace) -> None:
     from odradek.broker.tools.installation.layout import CONFIG_FILE, is_member
 
+    if options.single_node and is_member(options.directory):
+        _import_cluster_commands().export_member(_describe_installation(options))
     if options.postgres or options.join or is_member(options.directory):
         if options.restic:
             raise CommandError("a cluster cannot use --restic; see the guide “Back up and restore a cluster”")

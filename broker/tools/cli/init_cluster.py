@@ -22,11 +22,11 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.migration import translate_errors
 from odradek.broker.tools.cli.output import print_lines, print_warning
 from odradek.broker.tools.cli.progress import ProgressBar, format_si
+from odradek.broker.tools.cli.repair import print_changes
 from odradek.broker.tools.installation import certificates
 from odradek.broker.tools.installation.client_files import write_user_file
 from odradek.broker.tools.installation.cluster_member import (
     MAX_JOIN_FILE_BYTES,
-    SINGLE_NODE_CONFIG_FILE,
     Addresses,
     ClusterMember,
     ClusterServices,
@@ -68,6 +68,15 @@ def write_join_file(directory: Path, destination: str) -> None:
         sys.stdout.write(text)
 
 
+def export_member(base: Installation) -> None:
+    """Make a member a single node with the data of its cluster. The caller must update the units."""
+    member = ClusterMember(**vars(base), services=ClusterServices({}, {}), warn=print_warning)
+    with _translate_errors():
+        _, topics, partitions, size, changes = member.export(ProgressBar)
+    print_changes(changes, as_json=False)
+    print_lines([f"Exported {topics} topics with {partitions} partitions ({format_si(size)}B)."])
+
+
 def set_up_member(
     options: Namespace,
     base: Installation,
@@ -81,7 +90,7 @@ def set_up_member(
     else:
         member = JoiningMember(**vars(base), services=join_file.services, warn=print_warning, join_file=join_file)
     start_steps = [
-        f"    sudo cp {directory}/systemd/* /etc/systemd/system/",
+        f"    sudo cp{' --backup' if exists else ''} {directory}/systemd/* /etc/systemd/system/",
         "    sudo systemctl enable --now odradek odradek-renew.timer",
     ]
     if not exists:
@@ -94,7 +103,10 @@ def set_up_member(
         heading = f"Created {'a' if join_file else 'the first'} member of the cluster in {directory}. Start it:"
         print_lines([heading, "", *start_steps, *_describe_member(member)])
     elif is_member(directory):
-        member.check_services()
+        member.update_services()
+        print_lines(
+            ["Replaced the files for the database and the bucket. Restart the broker."] if member.services.files else []
+        )
         has_changed = member.update()
         addresses = _list_members(member)
         print_lines([f"{ADMIN_FILE} and Prometheus's config list these members: {addresses}"] if addresses else [])
@@ -110,7 +122,7 @@ def set_up_member(
         print_lines(
             [
                 f"Imported {topics} topics with {partitions} partitions ({format_si(size)}B) in {elapsed_s:.0f} s.",
-                f"The single node's data and {SINGLE_NODE_CONFIG_FILE} were kept. Start the first member:",
+                "The single node's files were kept. Start the first member:",
                 "",
                 "    sudo systemctl disable --now odradek-backup.timer",
                 *start_steps,
@@ -130,7 +142,7 @@ def _build_services(options: Namespace) -> ClusterServices:
     if not options.postgres:
         return ClusterServices({}, {})
     try:
-        check_postgres_url(options.postgres)
+        check_postgres_url(options.postgres, print_warning)
     except InvalidParameter as error:
         raise CommandError(f"the URL of --postgres cannot be used: {error}") from None
     if options.postgres_password_file:

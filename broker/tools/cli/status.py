@@ -316,9 +316,11 @@ class _Report:
         if gaps:
             return _warn_about([("Losing one machine can stop the cluster.", ""), *gaps])
         text = f"Any of the {len(brokers)} brokers can fail."
+        if self._config.get("odradek.object.store.url", "").startswith("file:"):
+            return Level.UNKNOWN, f"{text} Brokers cannot see whether the machine with the file:// store can."
         if risks is None:
             return Level.UNKNOWN, f"{text} Brokers cannot see whether PostgreSQL can."
-        return Level.OK, f"{text} So can PostgreSQL's primary, if its failover is automatic."
+        return Level.OK, f"{text} So can any PostgreSQL server, if it is replaced automatically."
 
     def _check_member(self, broker: dict[str, Any]) -> Result:
         node_id, report = broker["node_id"], broker.get("report")

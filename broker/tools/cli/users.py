@@ -326,7 +326,9 @@ class _Users:
         advice = "Open connections continue, but new ones fail until you restart each client with these files."
         self._report(f"Changed the password of {name}. {advice}", paths=written)
         if self._is_own(name):
-            print_warning(f"other copies of {paths.java} are outdated; update the one that your backup uses")
+            print_warning(
+                f"other copies of {paths.java} are outdated; update those of your backup and of other members"
+            )
         if files.is_for_cluster:
             print_warning(f"in a cluster, clients of {paths.transactional.name} reconnect after two idle seconds")
         if was_idempotent:
@@ -367,7 +369,7 @@ class _Users:
         name = self._options.name
         if name == WILDCARD or (name not in self._mechanisms and name not in self._acls):
             raise CommandError(f"the user {to_printable(name)} does not exist")
-        if name == BROKER_USER:
+        if name == BROKER_USER and any(member.is_clustered for member in fetch_members(self._client)):
             raise CommandError(f"the brokers log in to each other as {name}, and would stop working after a change")
         return name, self._acls.get(name, {})
 

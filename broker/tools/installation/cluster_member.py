@@ -10,6 +10,8 @@ import asyncio
 import json
 import os
 import re
+import shutil
+import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -25,6 +27,7 @@ from odradek.broker.cluster.postgres_url import parse_url
 from odradek.broker.metadata.bootstrap import build_bootstrap_records, parse_credentials
 from odradek.broker.security.jaas import SCRAM_LOGIN_MODULE
 from odradek.broker.tools.cluster import setup
+from odradek.broker.tools.cluster.exporter import ClusterExport
 from odradek.broker.tools.cluster.importer import ClusterImport
 from odradek.broker.tools.cluster.session import POSTGRES_URL_KEY, MigrationSummary
 from odradek.broker.tools.installation import templates
@@ -50,15 +53,16 @@ from odradek.broker.tools.installation.layout import (
 from odradek.broker.tools.installation.members import HTTP_LISTENER, REGISTRY_LISTENER, Member
 from odradek.broker.tools.inventory import Progress
 from odradek.config.extras import require_configured_extras
-from odradek.config.listeners import format_local_address
+from odradek.config.listeners import format_local_address, is_loopback
 from odradek.config.loader import load_config
 from odradek.config.resolver import ConfigResolver
 from odradek.protocol.uuids import format_uuid, random_uuid
 from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.segment.names import MIGRATED_FILE
 
 STORE_URL_KEY = "odradek.object.store.url"
 BUCKET_FILE = "bucket.env"
-SINGLE_NODE_CONFIG_FILE, PENDING_CONFIG_FILE = f"{CONFIG_FILE}.single", f"{CONFIG_FILE}.cluster"
+PENDING_CONFIG_FILE = f"{CONFIG_FILE}.cluster"
 POSTGRES_FILES = {name: f"tls/postgres.{name}" for name in ("sslrootcert", "sslcrl", "sslcert", "sslkey")}
 """The copies of the files that a parameter of the URL names."""
 SERVICE_FILES = (BUCKET_FILE, *POSTGRES_FILES.values())
@@ -70,7 +74,11 @@ _LISTENER = "SASL_SSL"
 _JAAS_KEY = f"listener.name.{_LISTENER}.{DEFAULT_MECHANISM}.sasl.jaas.config".lower()
 _ADDRESS_KEYS = ("listeners", "advertised.listeners", HTTP_LISTENER, REGISTRY_LISTENER)
 _MACHINE_KEYS = ("broker.id", "broker.rack", "cordoned.log.dirs", "log.dir", "node.id")
-_DATA_DIR = "${config.dir}/data"
+_CLUSTER_KEYS = (
+    *(POSTGRES_URL_KEY, STORE_URL_KEY, REPLICATED_STORAGE_KEY),
+    *("inter.broker.listener.name", "sasl.mechanism.inter.broker.protocol", _JAAS_KEY),
+)
+_DATA_DIR, _CACHE, _EXPORT_DIR = "${config.dir}/data", "/cache", "new@export"
 
 
 def parse_config(text: str) -> dict[str, str]:
@@ -142,21 +150,39 @@ class ClusterServices:
         return cls(settings, files)
 
     def install(self, directory: Path) -> None:
-        """Write the files, and give this process the environment of the service."""
+        """Write the files, and make this process use them."""
         for name, text in self.files.items():
             write_file(directory / name, text, owner=(directory / name).parent.stat())
-        for name in [name for name in os.environ if name.startswith("PG")]:
-            del os.environ[name]
-        os.environ["HOME"] = os.devnull  # the service has no ~/.pgpass and no ~/.postgresql
-        for number, line in enumerate(map(str.strip, self.files.get(BUCKET_FILE, "").splitlines()), 1):
-            if match := re.fullmatch(r"((?:AWS|AZURE|GOOGLE)_\w+)=(['\"]?)(.*)\2", line):
-                os.environ[match[1]] = match[3]
-            elif line and not line.startswith("#"):
-                raise InstallationError(f"line {number} of the bucket's variables must have the form AWS_NAME=value")
+        _set_environment(self.files.get(BUCKET_FILE, ""))
 
 
-def check_postgres_url(url: str) -> None:
-    """Raise InstallationError or InvalidParameter if a URL has a secret, or depends on the caller's account."""
+def _set_environment(bucket_variables: str) -> None:
+    """Give this process the environment of the service, so that what works here also works there."""
+    for name in [name for name in os.environ if name.startswith("PG")]:
+        del os.environ[name]
+    os.environ["HOME"] = os.devnull  # the service has no ~/.pgpass and no ~/.postgresql
+    for number, line in enumerate(map(str.strip, bucket_variables.splitlines()), 1):
+        if match := re.fullmatch(r"((?:AWS|AZURE|GOOGLE)_\w+)=(['\"]?)(.*)\2", line):
+            os.environ[match[1]] = match[3]
+        elif line and not line.startswith("#"):
+            raise InstallationError(f"line {number} of the bucket's variables must have the form AWS_NAME=value")
+
+
+def _replace_siblings(source: Path) -> None:
+    """Move the contents of a directory into its parent, whose previous contents move to a new directory `old@*`."""
+    parent = source.parent
+    old = Path(tempfile.mkdtemp(prefix="old@", dir=parent))
+    for path in [path for path in parent.iterdir() if "@" not in path.name and path.name != "lost+found"]:
+        path.rename(old / path.name)
+    for path in list(source.iterdir()):
+        path.rename(parent / path.name)
+    source.rmdir()
+    for directory in (old, parent):
+        sync_directory(directory)
+
+
+def check_postgres_url(url: str, warn: Callable[[str], None]) -> None:
+    """Raise InstallationError or InvalidParameter if a URL has a secret, or depends on the caller's environment."""
     values = parse_url(url)
     if "password" in values or "sslpassword" in values:
         raise InstallationError(
@@ -167,6 +193,12 @@ def check_postgres_url(url: str) -> None:
         raise InstallationError(
             "the URL must have the form postgresql://USER@HOST/DATABASE, without a service or passfile"
         )
+    is_local = all(host.startswith("/") or is_loopback(host) for host in values["host"].split(","))
+    if not is_local and not values.get("sslmode", "").startswith("verify-"):
+        advice = "add ?sslmode=verify-full&sslrootcert=FILE to the URL, with the authority of PostgreSQL's certificate"
+        if "sslmode" not in values:
+            raise InstallationError(f"{advice}, or choose another sslmode")
+        warn(f"an attacker on the network could read and change all records and credentials; {advice}")
 
 
 @dataclass(frozen=True)
@@ -177,7 +209,9 @@ class JoinFile:
 
     @classmethod
     def collect(cls, directory: Path) -> JoinFile:
-        """Read the files of a member."""
+        """Read the files of a member, or raise InstallationError if the service's user may have redirected one."""
+        if any(path.is_symlink() for path in (directory / "tls").iterdir()):
+            raise InstallationError(f"the files in {directory}/tls must not be symbolic links")
         return cls({name: (directory / name).read_text() for name in JOIN_FILES if (directory / name).exists()})
 
     @classmethod
@@ -237,6 +271,11 @@ class ClusterMember(Installation):
         """
         config, pending = self.directory / CONFIG_FILE, self.directory / PENDING_CONFIG_FILE
         self.check_options()
+        if not pending.exists() and (self.directory / "data" / MIGRATED_FILE).exists():
+            raise InstallationError(
+                f"`odradek cluster import` has already imported {self.directory}; see the guide “Migrate between a "
+                "single node and a cluster”"
+            )
         self.services.install(self.directory)
         previous = parse_config(pending.read_text()) if pending.exists() else {}
         password = find_password({"sasl.jaas.config": previous.get(_JAAS_KEY, "")}, BROKER_USER) or generate_password()
@@ -254,18 +293,44 @@ class ClusterMember(Installation):
                 extra_records=parse_credentials(format_credentials({BROKER_USER: password}), CONFIG_FILE),
             ).run()
             asyncio.run(setup.reserve_node_id(member, member.get("node.id")))
-        write_file(self.directory / SINGLE_NODE_CONFIG_FILE, config.read_text(), owner=config.stat())
         pending.rename(config)
         sync_directory(self.directory)
         return summary
 
-    def check_services(self) -> None:
-        """Raise InstallationError if an existing member has another database or bucket."""
+    def export(self, progress: Progress) -> MigrationSummary:
+        """Export the stopped cluster, and make this member a single node. It can be repeated."""
+        path = self.directory / CONFIG_FILE
+        self.check_options()
+        config = parse_config(text := path.read_text())
+        if config.get("remote.log.storage.system.enable") == "true":
+            raise InstallationError("a node with tiered storage needs a new prefix; use `odradek cluster export`")
+        bucket = self.directory / BUCKET_FILE
+        _set_environment(bucket.read_text() if bucket.exists() else "")
+        log_dirs = ",".join(each.strip().removesuffix(_CACHE) for each in config["log.dirs"].split(","))
+        targets = [
+            Path(each, _EXPORT_DIR) for each in log_dirs.replace("${config.dir}", str(self.directory)).split(",")
+        ]
+        with self._act_as_service_user():
+            resolver = load_config(str(path), {}, [f"log.dirs={','.join(map(str, targets))}"]).resolver
+            for target in targets:
+                shutil.rmtree(target, ignore_errors=True)
+            summary = ClusterExport(PosixFileSystem(), resolver, progress, self.warn).run()
+            for target in targets:
+                _replace_siblings(target)
+        super_users = (user for user in config.get("super.users", "").split(";") if user != f"User:{BROKER_USER}")
+        changes = dict.fromkeys(_CLUSTER_KEYS) | {"log.dirs": log_dirs, "super.users": ";".join(super_users)}
+        self.list_members([])
+        write_file(path, set_properties(text.replace(templates.CLUSTER_COMMENT, ""), changes), owner=path.stat())
+        return summary
+
+    def update_services(self) -> None:
+        """Replace the files of an existing member's services, or raise InstallationError if it has other services."""
         config = parse_config((self.directory / CONFIG_FILE).read_text())
         if key := next((key for key, value in self.services.settings.items() if config.get(key) != value), None):
             raise InstallationError(
                 f"{self.directory} is already a member, with another {key}; nothing was changed. Edit {CONFIG_FILE}"
             )
+        self.services.install(self.directory)
 
     def list_members(self, members: Sequence[Member]) -> list[str]:
         """Put these brokers and this one in the administrator's file and Prometheus's. Return their addresses."""
@@ -278,7 +343,9 @@ class ClusterMember(Installation):
         write_file(admin, text, owner=admin.lstat())
         targets = sorted({member.http_url.removeprefix("https://") for member in everyone} - {""})
         if prometheus.exists():  # the operator may have moved it
-            text = re.sub(r"targets: \[.*?\]\}", f"targets: {json.dumps(targets)}}}", prometheus.read_text(), count=1)
+            text = re.sub(
+                r"targets: \[.*?\]\}", lambda _: f"targets: {json.dumps(targets)}}}", prometheus.read_text(), count=1
+            )
             write_file(prometheus, text, 0o644)
         return addresses
 
@@ -302,7 +369,7 @@ class ClusterMember(Installation):
         log_dirs = (config.get("log.dirs") or config.get("log.dir") or _DATA_DIR).split(",")
         changes = {
             **self.services.settings,
-            "log.dirs": ",".join(f"{path.strip()}/cache" for path in log_dirs),
+            "log.dirs": ",".join(path.strip() + _CACHE for path in log_dirs),
             "metadata.log.dir": None,
             "super.users": ";".join(filter(None, (config.get("super.users"), f"User:{BROKER_USER}"))),
             "inter.broker.listener.name": _LISTENER,
@@ -367,7 +434,7 @@ class JoiningMember(ClusterMember):
 
         changes: dict[str, str | None] = dict.fromkeys(_MACHINE_KEYS)
         changes |= {key: re.sub(r"([^/,\s]*):(\d+)\b", replace, config.get(key, "")) for key in _ADDRESS_KEYS}
-        changes |= {"log.dirs": f"{_DATA_DIR}/cache", "odradek.http.allowed.hosts": ",".join(self.hosts)}
+        changes |= {"log.dirs": _DATA_DIR + _CACHE, "odradek.http.allowed.hosts": ",".join(self.hosts)}
         body = self.join_file.files[CONFIG_FILE].partition("\n")[2]
         return set_properties(f"{self._format_header()}\n{body}", changes)
 

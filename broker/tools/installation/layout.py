@@ -26,6 +26,7 @@ from odradek.broker.tools.installation.client_files import (
     format_credentials,
     generate_password,
 )
+from odradek.broker.tools.installation.members import POSTGRES_URL_KEY
 from odradek.config.listeners import format_local_address
 from odradek.config.loader import INIT_HEADER
 from odradek.config.sources import read_properties
@@ -60,7 +61,7 @@ def read_options(directory: Path) -> list[str] | None:
 def is_member(directory: Path) -> bool:
     """Return whether a directory has the config of a cluster member, or raise InvalidConfig."""
     path = directory / CONFIG_FILE
-    url = read_properties(str(path)).get("odradek.cluster.postgres.url") if path.exists() else None
+    url = read_properties(str(path)).get(POSTGRES_URL_KEY) if path.exists() else None
     return url is not None and bool(url.text)
 
 

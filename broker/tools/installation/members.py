@@ -10,11 +10,12 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.errors import BrokerConnectionError, raise_for_error
 from odradek.broker.client.requests import BROKER_RESOURCE, build_describe_configs
 from odradek.config.listeners import WILDCARD_HOSTS, format_local_address
+from odradek.config.resolver import ConfigSource
 from odradek.protocol.messages.describe_cluster import DescribeClusterRequest
 
 TIMEOUT_S = 5.0
 HTTP_LISTENER, REGISTRY_LISTENER = "odradek.http.listener", "odradek.schema.registry.listener"
-_HTTP_TLS = "odradek.http.ssl.enable"
+POSTGRES_URL_KEY, _HTTP_TLS = "odradek.cluster.postgres.url", "odradek.http.ssl.enable"
 
 
 class Member(NamedTuple):
@@ -24,6 +25,7 @@ class Member(NamedTuple):
     address: str
     http_url: str
     registry_url: str
+    is_clustered: bool
 
     @classmethod
     def of(cls, node_id: int, host: str, port: int, config: Mapping[str, str]) -> Member:
@@ -36,11 +38,12 @@ class Member(NamedTuple):
             bound = listener_host.strip("[]")
             return f"https://{format_local_address(host if bound in WILDCARD_HOSTS else bound, int(listener_port))}"
 
-        return cls(node_id, format_local_address(host, port), format_url(HTTP_LISTENER), format_url(REGISTRY_LISTENER))
+        urls = format_url(HTTP_LISTENER), format_url(REGISTRY_LISTENER)
+        return cls(node_id, format_local_address(host, port), *urls, is_clustered=POSTGRES_URL_KEY in config)
 
 
 def fetch_members(client: ClusterClient) -> list[Member]:
-    """Return the brokers by node id, including stopped ones, which are assumed to have the HTTP ports of the others.
+    """Return the brokers by node id, including stopped members, which are assumed to have the others' HTTP ports.
 
     Raises:
         ClientError: No broker responds.
@@ -49,13 +52,18 @@ def fetch_members(client: ClusterClient) -> list[Member]:
     raise_for_error(response.error_code, response.error_message)
     configs: dict[int, dict[str, str]] = {}
     for node_id in (broker.broker_id for broker in response.brokers if not broker.is_fenced):
-        keys = [HTTP_LISTENER, REGISTRY_LISTENER, _HTTP_TLS]
+        keys = [HTTP_LISTENER, REGISTRY_LISTENER, _HTTP_TLS, POSTGRES_URL_KEY]
         with suppress(BrokerConnectionError):
             request = build_describe_configs(BROKER_RESOURCE, [str(node_id)], keys=keys)
             [result] = client.request(request, broker=node_id, timeout_s=TIMEOUT_S).results
-            configs[node_id] = {config.name: config.value for config in result.configs}
+            configs[node_id] = {
+                config.name: config.value
+                for config in result.configs
+                if config.value or config.config_source != ConfigSource.DEFAULT
+            }
     default = next(iter(configs.values()), {})
     return sorted(
         Member.of(broker.broker_id, broker.host, broker.port, configs.get(broker.broker_id, default))
         for broker in response.brokers
+        if not broker.is_fenced or POSTGRES_URL_KEY in default  # a single node keeps the brokers of a Kafka cluster
     )

@@ -129,9 +129,12 @@ WantedBy=multi-user.target
 MEMBER_SETTINGS = """
 [Unit]
 # At shutdown, the broker hands its partitions over while a database on this machine is still running.
-After=patroni.service postgresql.service
+After=patroni.service postgresql.service odradek-renew.service
+Wants=odradek-renew.service
 
 [Service]
+# odradek-renew replaces this command, which would run as root with the variables below.
+ExecStartPre=
 EnvironmentFile=-{directory}/bucket.env
 """
 """This is appended to BROKER_SERVICE."""

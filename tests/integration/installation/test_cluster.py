@@ -20,8 +20,9 @@ import pytest
 from odradek._version import VERSION
 from odradek.broker.tools.cli.client_options import read_property_file
 from odradek.broker.tools.installation import certificates
+from odradek.config.loader import load_config
 from odradek.testing.postgres import PostgresServer
-from tests.support.checkers.guides import TIMEOUT_S, Terminal
+from tests.support.checkers.guides import TIMEOUT_S
 from tests.support.checkers.history.nemesis import ReplicatedPostgres
 from tests.support.clients import cli
 from tests.support.clients.http_client import basic
@@ -222,6 +223,8 @@ def test_every_unit_of_a_member_succeeds(machines: list[Machine], url: str) -> N
 def test_a_single_node_grows_into_a_cluster_and_goes_back(machines: list[Machine], url: str) -> None:
     first, second, _ = machines
     first.create("--schema-registry", registry_port := free_port())
+    first.config.write_text(first.config.read_text().replace("/data\n", "/data,${config.dir}/disk-2\n"))
+    cli.run("storage", "format", "--config", str(first.config), "--ignore-formatted")
     first.start()
     create_shop(first)
     produce("shop", "a", "b")
@@ -259,11 +262,15 @@ main(sys.argv[1:])"""
     produce("shop", "d")
     first.stop()
     cli.run("schemas", "list", "--command-config", "shop.properties")
-    second.stop()
 
-    Terminal(first.directory).follow("how-to/cluster-migration", "Go back to a single node")
-    assert first.config.read_text() == single and not [*first.directory.glob("systemd/*renew*")]
+    first.config.write_text(member := first.config.read_text().replace("hours=168", "hours=720"))
+    assert "stop all brokers" in first.init("--single-node", status=2).err and first.config.read_text() == member
+    second.stop()
+    first.init("--single-node")
+    assert "hours=720" in first.config.read_text() and not [*first.directory.glob("systemd/*renew*")]
+    assert not load_config(str(first.config), {}, ()).warnings
     first.start()
+    first.run("users", "delete", "odradek-broker")
     assert consume("shop") == ["a", "b", "c", "d"] and consume("shop", "--group", "shop") == ["d"]
 
 
@@ -276,6 +283,8 @@ def test_members_share_a_bucket(machines: list[Machine], url: str, s3_location: 
     Path("bucket.env").write_text(variables)
     first.create(*options)
     second.join(first)
+    Path("bucket.env").write_text(f"{variables}# rotated\n")
+    assert "Restart" in first.init(*options).out and "rotated" in (first.directory / "bucket.env").read_text()
     first.start()
     create_shop(first)
     produce("shop", "a")
@@ -283,6 +292,10 @@ def test_members_share_a_bucket(machines: list[Machine], url: str, s3_location: 
     second.start()
     second.run("users", "update-files", "shop")
     assert consume("shop") == ["a"] and [*s3_location.connect().list("packs")]
+    second.stop()
+    second.init("--single-node")
+    second.start()
+    assert consume("shop") == ["a"]
 
 
 def test_the_password_of_the_database_is_stored_only_in_private_files(machines: list[Machine]) -> None:
@@ -322,6 +335,7 @@ def test_an_unfit_database_is_reported_with_its_remedy(
         assert not os.listdir(first.directory)
         return error
 
+    assert "verify-full" in first.create("--postgres", "postgresql://odradek@db.example.org/odradek", status=1).err
     assert "firewall" in fail(tenant.url_at(free_port()))
     assert "Set fsync=on" in fail(tenant.url)
     assert "CREATE SCHEMA odradek AUTHORIZATION" in fail(tenant.url, UNCHECKED)
