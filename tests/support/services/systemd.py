@@ -1,4 +1,4 @@
-"""A server that boots systemd in the image's file system, and a client machine, each with its own network namespace."""
+"""Servers that boot systemd in an image's file system, and a client machine, each with its own network namespace."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import ctypes
 import os
 import subprocess
 import uuid
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 from tests.support.brokers import container_image
@@ -18,11 +18,21 @@ HOST_NAME, SERVER_ADDRESS, CLIENT_ADDRESS = "broker.example.org", "192.0.2.1", "
 TIMEOUT_S = 180
 PATH = "PATH=/usr/local/bin:/usr/sbin:/usr/bin"
 HOSTS = f"127.0.0.1 localhost\n{SERVER_ADDRESS} {HOST_NAME} kafka.example.org\n{CLIENT_ADDRESS} nas.example.org\n"
+CLUSTER_ADDRESSES = {f"kafka{number}.example.org": f"192.0.2.1{number}" for number in (1, 2, 3)}
+HOSTS += "".join(f"{address} {name}\n" for name, address in CLUSTER_ADDRESSES.items())
 DEBIAN_SUITES = {"bookworm": 252, "trixie": 257}
 """The version of systemd in Debian 12 and 13."""
 INSTALL = "apt-get update -qq; DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends"
 SERVER_SETUP = f"{INSTALL} systemd sudo restic openssh-server; systemctl disable ssh"
 MINIMAL_SETUP = f"{INSTALL} systemd sudo git; rm -r /var/lib/apt/lists/*"
+CLUSTER_SETUP = f"""{INSTALL} systemd sudo openssh-server
+{INSTALL} --download-only curl etcd-client etcd-server patroni postgresql python3-etcd
+echo 'Acquire::Retries "0";' > /etc/apt/apt.conf.d/offline
+useradd --create-home --password '*' alice; echo 'alice ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers.d/alice
+runuser -u alice -- sh -ec 'cd; mkdir .ssh; cd .ssh; ssh-keygen -q -t ed25519 -N "" -f id_ed25519
+    cp id_ed25519.pub authorized_keys; echo StrictHostKeyChecking no > config'
+"""
+"""An administrator has sudo and SSH between the machines. Patroni's packages can be installed without a network."""
 CLONE_NEWNET = 0x40000000
 SFTP_SERVER = """
 cd "$1" && mount --rbind /dev dev && mkdir -p run/sshd
@@ -46,6 +56,7 @@ class Server:
     """Runs commands on the server and on the client machine."""
 
     def __init__(self, directory: Path, image: str, cgroup: Path, server_network: int, client_network: int) -> None:
+        self.name = ""
         self._image = image
         self._resources = ExitStack()
         self._directory = directory
@@ -58,7 +69,7 @@ class Server:
     def install(self, machine_name: str) -> None:
         """Boot a new machine that has only the packages. It gets the address of any previous one."""
         self.kill()
-        self.root = self._create_root()
+        self.name, self.root = machine_name, self._create_root()
         (self.root / "etc/hostname").write_text(machine_name)
         self.boot()
 
@@ -114,7 +125,7 @@ class Server:
             for directory in sorted(self._cgroup.glob("**/"), reverse=True):
                 directory.rmdir()
 
-    def run(self, script: str, *, is_online: bool = False) -> str:
+    def run(self, script: str, *, is_online: bool = False, timeout_s: float = TIMEOUT_S) -> str:
         """Run shell code on the server as root in /root, and return its output.
 
         Args:
@@ -124,7 +135,30 @@ class Server:
         script = f"show_log() {{ {show_log}; }}; trap '[ $? = 0 ] || show_log' EXIT; cd /root\n{script}"
         network = [f"--net=/proc/{os.getppid()}/ns/net"] if is_online else []  # this thread may have left it
         command = ["nsenter", f"--target={self._init_pid}", "--all", *network, "env", "-i", PATH, "sh", "-ec", script]
-        return _run(command, timeout_s=container_image.BUILD_TIMEOUT_S if is_online else TIMEOUT_S)
+        return _run(command, timeout_s=container_image.BUILD_TIMEOUT_S if is_online else timeout_s)
+
+    @contextmanager
+    def drop_packets(self, *, except_clients: bool = False) -> Iterator[None]:
+        """Silently discard the packets from and to other machines."""
+        iptables = require_program("iptables", package="iptables")
+
+        def change_rules(action: str) -> None:
+            for chain, interface, peer in (("INPUT", "-i", "-s"), ("OUTPUT", "-o", "-d")):
+                rule = [
+                    chain,
+                    interface,
+                    "eth0",
+                    *(["!", peer, CLIENT_ADDRESS] if except_clients else []),
+                    "-j",
+                    "DROP",
+                ]
+                _run(["nsenter", f"--target={self._server_network}", "--net", iptables, "-w", action, *rule])
+
+        change_rules("--append")
+        try:
+            yield
+        finally:
+            change_rules("--delete")
 
     @contextmanager
     def enter_client_network(self) -> Iterator[None]:
@@ -162,8 +196,8 @@ def _hold(command: list[str]) -> Iterator[int]:
         yield process.pid
 
 
-def _build_image(base: str, setup: str) -> str:
-    if (name := f"{base}-server") not in container_image.buildah("images", "--format", "{{.Name}}:{{.Tag}}").split():
+def _build_image(base: str, setup: str, kind: str = "server") -> str:
+    if (name := f"{base}-{kind}") not in container_image.buildah("images", "--format", "{{.Name}}:{{.Tag}}").split():
         container = container_image.buildah("from", base)
         container_image.buildah("run", "--isolation=chroot", "--user=0", container, "sh", "-ec", setup, timeout_s=600)
         container_image.buildah("commit", "--quiet", "--rm", container, name, timeout_s=600)
@@ -171,8 +205,8 @@ def _build_image(base: str, setup: str) -> str:
 
 
 @contextmanager
-def run_server(directory: Path, suite: str, *, is_minimal: bool = False) -> Iterator[Server]:
-    """Boot a server with a release of Debian. It has Odradek, or if it is minimal, only systemd, sudo and Git."""
+def _run_servers(directory: Path, addresses: Mapping[str, str], build: Callable[[], str]) -> Iterator[list[Server]]:
+    """Boot a server for each host name. The client machine has the bridge that connects them."""
     ip = require_program("ip", package="iproute2")
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
     hierarchy = next((path for _, path, kind, *_ in mounts if kind == "cgroup2"), None)
@@ -180,20 +214,43 @@ def run_server(directory: Path, suite: str, *, is_minimal: bool = False) -> Iter
         skip_or_fail(reason)
     own_cgroup = Path("/proc/self/cgroup").read_text().rpartition("0::")[2].strip()
     with ExitStack() as stack:
-        command = ["unshare", "--net", "sh", "-ec", f"{ip} link set lo up; echo; read -r _"]
-        networks = [stack.enter_context(_hold(command)) for _ in range(2)]
-        link = f"{ip} link add eth0 type veth peer name eth0 netns {networks[1]};"
-        for pid, address, script in zip(networks, (SERVER_ADDRESS, CLIENT_ADDRESS), (link, ""), strict=True):
-            script += f"{ip} address add {address}/24 dev eth0; {ip} link set eth0 up"
-            _run(["nsenter", f"--target={pid}", "--net", "sh", "-ec", script])
 
-        cgroup = Path(f"{hierarchy}{own_cgroup}") / f"odradek-test-{uuid.uuid4().hex}"
+        def create_network(address: str, link: str) -> int:
+            script = f"{ip} link set lo up; {ip} link add eth0 {link}; {ip} address add {address}/24 dev eth0"
+            script += f"; {ip} link set eth0 up; echo; read -r _"
+            return stack.enter_context(_hold(["unshare", "--net", "sh", "-ec", script]))
+
+        image, servers = build(), []
+        client_network = create_network(CLIENT_ADDRESS, "address 02:00:00:00:00:02 type bridge")
+        for name, address in addresses.items():
+            port = f"port{len(servers)}"
+            network = create_network(address, f"type veth peer name {port} netns {client_network}")
+            _run(["nsenter", f"--target={client_network}", "--net", ip, "link", "set", port, "master", "eth0", "up"])
+            cgroup = Path(f"{hierarchy}{own_cgroup}") / f"odradek-test-{uuid.uuid4().hex}"
+            servers.append(server := Server(directory, image, cgroup, network, client_network))
+            stack.callback(server.close)
+            server.install(name)
+        yield servers
+
+
+@contextmanager
+def run_server(directory: Path, suite: str, *, is_minimal: bool = False) -> Iterator[Server]:
+    """Boot a server with a release of Debian. It has Odradek, or if it is minimal, only systemd, sudo and Git."""
+
+    def build() -> str:
         if is_minimal:
-            image = _build_image(container_image.ensure_base_built(suite), MINIMAL_SETUP)
-        else:
-            image = _build_image(container_image.ensure_built(suite), SERVER_SETUP)
-        server = Server(directory, image, cgroup, *networks)
-        stack.callback(server.close)
-        server.install(HOST_NAME)
+            return _build_image(container_image.ensure_base_built(suite), MINIMAL_SETUP)
+        return _build_image(container_image.ensure_built(suite), SERVER_SETUP)
+
+    with _run_servers(directory, {HOST_NAME: SERVER_ADDRESS}, build) as [server]:
         assert server.run("systemctl --version").startswith(f"systemd {DEBIAN_SUITES[suite]} ")
         yield server
+
+
+def run_cluster_servers(directory: Path, suite: str) -> AbstractContextManager[list[Server]]:
+    """Boot three servers that have Odradek and `CLUSTER_SETUP`."""
+    return _run_servers(
+        directory,
+        CLUSTER_ADDRESSES,
+        lambda: _build_image(container_image.ensure_built(suite), CLUSTER_SETUP, "cluster"),
+    )

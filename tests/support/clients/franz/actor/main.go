@@ -66,16 +66,23 @@ func repeat(step func(name string)) {
 	}
 }
 
-func send(client *kgo.Client, target, value string, transaction any) {
+// enqueue sends a value, and passes the outcome to done.
+func enqueue(client *kgo.Client, target, value string, transaction any, done func(*kgo.Record, error)) {
 	partition := rand.N(options.Topics[topic])
 	record("writing", fields{
 		"producer": options.Incarnation, "partition": []any{target, partition}, "value": value, "transaction": transaction,
 	})
 	message := &kgo.Record{Topic: target, Partition: partition, Value: []byte(value)}
 	client.Produce(forever, message, func(_ *kgo.Record, err error) {
-		check(err)
-		record("written", fields{"value": value, "offset": message.Offset})
+		if err == nil {
+			record("written", fields{"value": value, "offset": message.Offset})
+		}
+		done(message, err)
 	})
+}
+
+func send(client *kgo.Client, target, value string, transaction any) {
+	enqueue(client, target, value, transaction, func(_ *kgo.Record, err error) { check(err) })
 }
 
 // read journals each poll as its own sessions.
@@ -121,6 +128,10 @@ func main() {
 		io.Copy(io.Discard, os.Stdin)
 		stop()
 	}()
+	if options.Bootstrap == "" {
+		runWithGeneratedSettings(os.Args[1])
+		return
+	}
 	config := []kgo.Opt{
 		kgo.SeedBrokers(options.Bootstrap), kgo.Dialer(dial), kgo.MetadataMinAge(100 * time.Millisecond),
 		kgo.RequestRetries(math.MaxInt32), kgo.RetryTimeout(time.Hour), kgo.AlwaysRetryEOF(),
