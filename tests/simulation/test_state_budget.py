@@ -6,9 +6,10 @@ All clocks jump over the idle time between two bursts of work. The clients fail 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import closing
+from itertools import product
 
 import pytest
 
@@ -89,7 +90,8 @@ def test_ids_churn_through_the_budget_for_a_year(simulate: Callable[..., Result]
         occasional_producer = await workload.run_producer("occasional")
 
         budgets: set[StateBudget] = set()  # one for each broker process
-        usages: list[Counter[StateKind]] = []
+        # Both kinds of ids get more memory if they are on different brokers, so each placement has its own series.
+        series: dict[int, list[Counter[StateKind]]] = defaultdict(list)
         for burst in range(1, BURST_COUNT + 1):
             async with asyncio.timeout(120):
                 await run_burst(workload, burst)
@@ -98,6 +100,8 @@ def test_ids_churn_through_the_budget_for_a_year(simulate: Callable[..., Result]
                     await workload.run_transaction("occasional")
             current = [node.broker._runtime.limits.state for node in simulation.nodes]
             budgets.update(current)
+            holders = {max(current, key=lambda each, kind=kind: each.usage[kind].used_bytes) for kind in ID_KINDS}
+            usages = series[len(holders)]
             usages.append(Counter({kind: sum(each.usage[kind].used_bytes for each in current) for kind in StateKind}))
             assert max(each.limit.used for each in current) <= BUDGET_BYTES * 1.1, usages[-1]
             if burst % BURSTS_PER_RESTART == 0:
@@ -113,8 +117,9 @@ def test_ids_churn_through_the_budget_for_a_year(simulate: Callable[..., Result]
         expired_counts = [sum(each.usage[kind].expired_count for each in budgets) for kind in ID_KINDS]
         task_count = BURST_COUNT * TASKS_PER_BURST
         assert expired_counts[0] > task_count / 2 and expired_counts[1] > task_count, expired_counts
-        for kind in (*ID_KINDS, StateKind.GROUPS, StateKind.OFFSETS, StateKind.SEGMENTS):
-            sizes = [usage[kind] for usage in usages]
-            assert 0 < max(sizes[-BURST_COUNT // 3 :]) <= 1.5 * max(sizes[: BURST_COUNT // 3]), (kind, sizes)
+        kinds = (*ID_KINDS, StateKind.GROUPS, StateKind.OFFSETS, StateKind.SEGMENTS)
+        for usages, kind in product(series.values(), kinds):
+            sizes, count = [usage[kind] for usage in usages], max(len(usages) // 3, BURSTS_PER_RESTART)
+            assert 0 < max(sizes[-count:]) <= 1.5 * max(sizes[:count]), (kind, sizes)
 
     simulate(run)
