@@ -19,7 +19,7 @@ fi
 if [[ -e /etc/patroni/config.yml ]] || grep -qs '^ETCD_' /etc/default/etcd; then
     cmp -s "$secrets/ca.pem" /etc/etcd/ca.pem || fail "Patroni or etcd is already configured for another cluster."
 fi
-if [[ $option && -e /var/lib/etcd/patroni/member ]]; then
+if [[ $option && -e /var/lib/etcd/patroni/member/wal ]]; then
     fail "This machine is already a member. Omit --replace."
 fi
 
@@ -39,6 +39,8 @@ if [[ $option ]]; then
     export ETCDCTL_ENDPOINTS=https://${others[0]}:2379,https://${others[1]}:2379
     export ETCDCTL_CACERT=/etc/etcd/ca.pem ETCDCTL_CERT=/etc/etcd/member.pem ETCDCTL_KEY=/etc/etcd/member.key
     id=$(etcdctl member list | awk -F ', ' -v url="https://$host:2380" '$4 == url { print $1 }')
+    systemctl stop etcd
+    rm -rf /var/lib/etcd/patroni # left by a run without --replace; it has no log, and therefore no votes
     [[ -z $id ]] || etcdctl member remove "$id"
     etcdctl member add "$host" --peer-urls "https://$host:2380" >/dev/null
 fi
@@ -114,6 +116,8 @@ bootstrap:
     failsafe_mode: true
     synchronous_mode: true
     synchronous_mode_strict: true
+    # A synchronous standby has every acknowledged commit, however far it seems to lag.
+    maximum_lag_on_failover: 1099511627776
     postgresql:
       use_pg_rewind: true
       remove_data_directory_on_rewind_failure: true
@@ -123,6 +127,7 @@ bootstrap:
         wal_sender_timeout: 4s
         # A standby that has missed more than this needs "patronictl reinit".
         wal_keep_size: 4GB
+        max_slot_wal_keep_size: 4GB
         # Close the connections of a lost machine.
         tcp_keepalives_idle: 10
         tcp_keepalives_interval: 5
@@ -133,6 +138,8 @@ postgresql:
   connect_address: $host:5432
   data_dir: /var/lib/postgresql/patroni
   bin_dir: $(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+  basebackup:
+    checkpoint: fast
   use_unix_socket: true
   use_unix_socket_repl: true
   authentication:
