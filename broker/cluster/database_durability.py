@@ -24,7 +24,8 @@ _SETTINGS: Final = """
 """
 _COUNT_STANDBYS: Final = """
     SELECT count(*) FROM pg_stat_replication
-    WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')
+    WHERE application_name <> 'pg_basebackup'
+        AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')
 """
 """An unprivileged role sees the rows, but not their state."""
 

@@ -256,7 +256,7 @@ def test_cluster_migration_and_backup(terminal: Terminal, postgres: Postgres):
     dump, restore, *_ = code_blocks("how-to/cluster-backup")
 
     def run(code: str, database: str) -> None:
-        code = re.sub(r"postgresql://\S+", database, code).replace("s3://bucket/prefix", store)
+        code = re.sub(r'postgresql://[^\s"]+', database, code).replace("s3://bucket/prefix", store)
         terminal.run(f"PATH={Path(find_program('pg_dump')).parent}:$PATH", code)
 
     def configure(database: str, store_url: str = "", name: str = "server.properties") -> None:

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 
 DEFAULT_USER = "odradek"
 RENEWAL_DAYS = 90
+START_COMMAND = "sudo systemctl enable --now odradek odradek-backup odradek-backup.timer"
 INSTALLED_UNIT = Path("/etc/systemd/system/odradek.service")
 CREATION_OPTIONS = (
     "port",
@@ -282,6 +283,7 @@ def _create(options: Namespace) -> None:
             installation.create(_obtain_certificate(options))
         has_changed = installation.update()
         print_lines(_describe_next_steps(installation) if is_new else installation.describe_update(has_changed))
+        print_lines([f"    {START_COMMAND}"] if options.single_node else [])
         warnings = chain(_check_installation(installation), _check_backups(installation))
     sys.stdout.flush()
     for warning in warnings:
@@ -357,7 +359,7 @@ def _describe_next_steps(installation: Installation) -> list[str]:
         "Start the service, take the first backup, and add a user for your application:",
         "",
         f"    sudo cp {directory}/systemd/* /etc/systemd/system/",
-        "    sudo systemctl enable --now odradek odradek-backup odradek-backup.timer",
+        f"    {START_COMMAND}",
         f"    {sudo}{program} users create shop --produce orders --consume payments --group shop {login}",
         "",
         f"Check it:        {sudo}{program} status {login}",

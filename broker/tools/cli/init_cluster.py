@@ -9,7 +9,7 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from odradek._program import format_program
@@ -94,6 +94,8 @@ def set_up_member(
         "    sudo systemctl enable --now odradek odradek-renew.timer",
     ]
     if not exists:
+        if join_file is not None:
+            _check_address_is_free(member, join_file)
         certificate = obtain_certificate() if join_file is None else _obtain_shared_certificate(options, join_file)
         with _translate_errors():
             member.create(certificate)
@@ -171,13 +173,26 @@ def _obtain_shared_certificate(options: Namespace, join_file: JoinFile) -> certi
     return certificates.issue_certificate(options.host, authority_pem)._replace(ca_pem=ca_pem)
 
 
+def _create_client(properties: dict[str, str], other_addresses: str = "") -> ClusterClient:
+    config = with_security(ClientConfig(connect_timeout_s=TIMEOUT_S), properties, None)
+    return ClusterClient(other_addresses or properties["bootstrap.servers"], config)
+
+
+def _check_address_is_free(member: ClusterMember, join_file: JoinFile) -> None:
+    """Raise CommandError if a running member has the same address. A replacement may reuse that of a stopped one."""
+    with suppress(ClientError), _create_client(join_file.admin_properties) as client:
+        for broker in client.fetch_metadata().brokers.values():
+            if (broker.host, broker.port) == (member.hosts[0], member.port):
+                raise CommandError(
+                    f"broker {broker.id} is running at {member.address}; give --host this machine's name"
+                )
+
+
 def _list_members(member: ClusterMember, other_addresses: str = "") -> str:
     """Update the files that list the members, and return the addresses, or an empty string if no member responds."""
     properties = parse_config((member.directory / ADMIN_FILE).read_text())
-    addresses = other_addresses or properties["bootstrap.servers"]
     try:
-        config = with_security(ClientConfig(connect_timeout_s=TIMEOUT_S), properties, None)
-        with ClusterClient(addresses, config) as client:
+        with _create_client(properties, other_addresses) as client:
             return ", ".join(member.list_members(fetch_members(client)))
     except ClientError as error:
         print_warning(f"cannot list the members: {error.message}. Run `odradek init {member.directory}` again later")

@@ -263,10 +263,12 @@ class _Report:
         return Level.WARNING, f"{text} as pure Python, which is much slower.", self._overview.get("build_advice", "")
 
     def _check_addresses(self) -> Result:
-        addresses, problems = [], self._address_problems
+        addresses, problems, owners = [], self._address_problems, dict[str, int]()
         for broker in sorted(self._metadata.brokers.values()):
             address = format_local_address(broker.host, broker.port)
-            if problem := probe_advertised_address(broker, self._metadata.cluster_id, self._client.config):
+            if (owner := owners.setdefault(address, broker.id)) != broker.id:
+                problems[broker.id] = f"Brokers {owner} and {broker.id} advertise the same address, {address}."
+            elif problem := probe_advertised_address(broker, self._metadata.cluster_id, self._client.config):
                 problems[broker.id] = f"Clients here cannot use the advertised address {address}: {problem}"
             addresses.append(address + (" (loopback only)" if is_loopback(broker.host) else ""))
         if problems:

@@ -64,9 +64,10 @@ async def check_database(resolver: ConfigResolver, warn: Callable[[str], None]) 
     async with connect(resolver) as context:
         await check_sessions(context.database)
     risks = list(durability.find_risks())
-    exception = "If your provider replicates the database's storage instead, use --replicated-storage."
+    exception = "If your provider replicates the database's storage instead,"
     if unsafe := [f"{risk.description} {risk.remedy}" for risk in risks if risk.kind == "setting"]:
-        raise MigrationError(" ".join([*unsafe, exception]))
+        raise MigrationError(" ".join([*unsafe, exception, "use --replicated-storage."]))
+    exception += f" set {REPLICATED_STORAGE_KEY}=true for all brokers with `odradek configs alter`."
     for risk in risks:
         warn(f"{risk.description} {risk.remedy} {exception if risk.kind == 'standby' else ''}".strip())
 

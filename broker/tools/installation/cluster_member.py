@@ -42,6 +42,7 @@ from odradek.broker.tools.installation.client_files import (
 from odradek.broker.tools.installation.layout import (
     ADMIN,
     ADMIN_FILE,
+    BACKUP_ALERTS_FILE,
     CA_FILE,
     CONFIG_FILE,
     METRICS_PASSWORD_FILE,
@@ -63,6 +64,7 @@ from odradek.storage.segment.names import MIGRATED_FILE
 STORE_URL_KEY = "odradek.object.store.url"
 BUCKET_FILE = "bucket.env"
 PENDING_CONFIG_FILE = f"{CONFIG_FILE}.cluster"
+EXPORTED_CONFIG_FILE = "cluster.properties"
 POSTGRES_FILES = {name: f"tls/postgres.{name}" for name in ("sslrootcert", "sslcrl", "sslcert", "sslkey")}
 """The copies of the files that a parameter of the URL names."""
 SERVICE_FILES = (BUCKET_FILE, *POSTGRES_FILES.values())
@@ -151,9 +153,9 @@ class ClusterServices:
 
     def install(self, directory: Path) -> None:
         """Write the files, and make this process use them."""
+        _set_environment(self.files.get(BUCKET_FILE, ""))  # first, because it rejects an invalid file
         for name, text in self.files.items():
             write_file(directory / name, text, owner=(directory / name).parent.stat())
-        _set_environment(self.files.get(BUCKET_FILE, ""))
 
 
 def _set_environment(bucket_variables: str) -> None:
@@ -193,6 +195,8 @@ def check_postgres_url(url: str, warn: Callable[[str], None]) -> None:
         raise InstallationError(
             "the URL must have the form postgresql://USER@HOST/DATABASE, without a service or passfile"
         )
+    if values.get("sslmode", "").startswith("verify-") and "sslrootcert" not in values:
+        raise InstallationError("add sslrootcert=FILE to the URL, with the authority of PostgreSQL's certificate")
     is_local = all(host.startswith("/") or is_loopback(host) for host in values["host"].split(","))
     if not is_local and not values.get("sslmode", "").startswith("verify-"):
         advice = "add ?sslmode=verify-full&sslrootcert=FILE to the URL, with the authority of PostgreSQL's certificate"
@@ -293,6 +297,7 @@ class ClusterMember(Installation):
                 extra_records=parse_credentials(format_credentials({BROKER_USER: password}), CONFIG_FILE),
             ).run()
             asyncio.run(setup.reserve_node_id(member, member.get("node.id")))
+        (self.directory / BACKUP_ALERTS_FILE).unlink(missing_ok=True)
         pending.rename(config)
         sync_directory(self.directory)
         return summary
@@ -320,15 +325,19 @@ class ClusterMember(Installation):
         super_users = (user for user in config.get("super.users", "").split(";") if user != f"User:{BROKER_USER}")
         changes = dict.fromkeys(_CLUSTER_KEYS) | {"log.dirs": log_dirs, "super.users": ";".join(super_users)}
         self.list_members([])
+        self._prepare_backups(self.directory)
+        write_file(self.directory / EXPORTED_CONFIG_FILE, text, owner=path.stat())
         write_file(path, set_properties(text.replace(templates.CLUSTER_COMMENT, ""), changes), owner=path.stat())
         return summary
 
     def update_services(self) -> None:
         """Replace the files of an existing member's services, or raise InstallationError if it has other services."""
+        self.check_options()
         config = parse_config((self.directory / CONFIG_FILE).read_text())
         if key := next((key for key, value in self.services.settings.items() if config.get(key) != value), None):
             raise InstallationError(
-                f"{self.directory} is already a member, with another {key}; nothing was changed. Edit {CONFIG_FILE}"
+                f"{self.directory} is already a member, with another {key} or password; nothing was changed. "
+                f"Edit {CONFIG_FILE}"
             )
         self.services.install(self.directory)
 

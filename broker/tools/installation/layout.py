@@ -35,6 +35,7 @@ ADMIN, METRICS_USER = "admin", "prometheus"
 CONFIG_FILE, ADMIN_FILE, CA_FILE = "server.properties", "admin.properties", "ca.pem"
 PROMETHEUS_FILE, METRICS_PASSWORD_FILE = "prometheus/prometheus.yml", "prometheus/odradek.password"
 STAGING_DIR = ".init"
+BACKUP_ALERTS_FILE = "prometheus/odradek-backup-alerts.yml"
 SERVICE_ENTRIES = (CONFIG_FILE, ADMIN_FILE, "backups", "data", "tls")
 """The entries that belong to the service's user. That user cannot change the others, such as the unit files."""
 
@@ -186,10 +187,16 @@ class Installation:
 
     def _stage_storage(self, draft: Path, passwords: Mapping[str, str]) -> None:
         """Create the storage of the config `draft`, with its first users, and the files for its backups."""
-        if self.backup_dir == self.directory / "backups":
-            (draft.parent / "backups").mkdir()
-        write_file(draft.parent / "prometheus/odradek-backup-alerts.yml", templates.PROMETHEUS_ALERTS, 0o644)
+        self._prepare_backups(draft.parent)
         self.format_storage(str(draft), format_credentials(passwords))
+
+    def _prepare_backups(self, directory: Path) -> None:
+        if self.backup_dir == self.directory / "backups" and not (backups := directory / "backups").exists():
+            backups.mkdir(0o700)
+            if self.user.pw_uid != os.geteuid():
+                os.chown(backups, self.user.pw_uid, self.user.pw_gid, follow_symlinks=False)
+        if (directory / BACKUP_ALERTS_FILE).parent.exists():  # the operator may have moved it
+            write_file(directory / BACKUP_ALERTS_FILE, templates.PROMETHEUS_ALERTS, 0o644)
 
     def _format_header(self) -> str:
         return INIT_HEADER + ascii(shlex.join(self.options))[1:-1]

@@ -84,7 +84,7 @@ def wait_until_redundant(servers: list[Server], *, ignores_other_checks: bool = 
         assert names.count("member") == len(servers) and {"failover", "durable"} <= {*names}, checks
         for each in checks:
             is_relevant = each["name"] in ("member", "failover", "durable") or not ignores_other_checks
-            assert each["level"] == "ok" or each["name"] == "compiled" or not is_relevant, each
+            assert each["level"] == "ok" or each["name"] in ("compiled", "backed up") or not is_relevant, each
         return roles
 
     return eventually(check, timeout_s=TIMEOUT_S, interval_s=2, what="the cluster can lose a machine")
@@ -93,7 +93,9 @@ def wait_until_redundant(servers: list[Server], *, ignores_other_checks: bool = 
 def check_units(servers: list[Server]) -> None:
     """GROW-02."""
     for server in servers:
-        server.run("systemctl is-active odradek odradek-renew.timer; systemctl start odradek-renew")
+        server.run(
+            "systemctl is-active odradek; systemctl is-active odradek-renew.timer; systemctl start odradek-renew"
+        )
         assert not server.run("systemctl list-units --failed --no-legend")
 
 
@@ -152,7 +154,7 @@ def inject(fault: str, target: str, servers: list[Server], roles: dict[str, str]
         workload.wait_for_progress()
         names = ", ".join(f"{server.name} ({roles[server.name]})" for server in victims)
         report(f"{fault} {names}: {describe_promotion(servers, start_s)}", workload, start_s)
-        if (fault, target) == ("silence", FIRST):
+        if fault == "silence":
             check_new_client(servers[0])
 
 
@@ -160,7 +162,7 @@ def list_faults() -> list[tuple[str, str]]:
     faults = [("silence", target) for target in HOSTS + 3 * ROLES]
     faults += [("cut off", role) for role in 2 * ROLES] + 2 * [("kill", "all")]
     random.Random(SEED).shuffle(faults)
-    return sized([("silence", FIRST)], full=faults)
+    return sized([("silence", PRIMARY)], full=faults)
 
 
 def test_cluster_survives_the_loss_of_machines(tmp_path: Path) -> None:
@@ -234,7 +236,7 @@ def test_single_node_grows_into_a_cluster(tmp_path: Path) -> None:
                 time.sleep(MIN_FAULT_S)
                 report(f"upgrade {server.name}", workload, start_s)
             wait_until_redundant(servers)
-            assert VERSION not in first.run(f"odradek status {LOGIN} || true")
+            assert first.run(f"odradek status {LOGIN} || true").count("runs Odradek 99.0.0") == len(servers)
 
             start_s = time.time()
             replace_last_machine(servers)

@@ -66,9 +66,9 @@ class Machine:
             self.config.write_text(self.config.read_text().replace("0.0.0.0", self.host))
         return result
 
-    def join(self, other: Machine, *arguments: object, status: int = 0) -> CommandResult:
+    def join(self, other: Machine, *arguments: object, status: int = 0, host: str = "") -> CommandResult:
         join_file = other.init("--write-join-file", "-").out
-        options = ("--host", self.host, "--user", os.geteuid(), "--join", "-")
+        options = ("--host", host or self.host, "--user", os.geteuid(), "--join", "-")
         return self.init(*options, *arguments, stdin=join_file, status=status)
 
     def start(self) -> None:
@@ -140,6 +140,7 @@ def test_a_cluster_outlives_its_first_member(machines: list[Machine], url: str) 
     first.config.write_text(first.config.read_text().replace("hours=168", "hours=720"))
     first.start()
     assert first.check("failover")[0][0] == "warning" and "Only one broker" in first.check("failover")[0][1]
+    assert "--host" in second.join(first, status=1, host=first.host).err and not second.directory.exists()
     for machine in (second, third):  # neither has started when the other one gets its id
         assert "cannot list" not in machine.join(first).err
     second.start()
@@ -177,6 +178,13 @@ def test_a_cluster_outlives_its_first_member(machines: list[Machine], url: str) 
     assert consume("shop") == ["a", "b", "c"]
     second.run("users", "update-files", "shop")
     assert first.address in Path("shop.env").read_text()  # it may return
+    for suffix, timeout in (
+        ("properties", "request.timeout.ms"),
+        ("librdkafka.conf", "socket.timeout.ms"),
+        ("producer.conf", "request.timeout.ms"),
+        ("env", "KAFKA_REQUEST_TIMEOUT_MS"),
+    ):
+        assert int(read_property_file(f"shop.{suffix}")[timeout]) <= 10_000  # GROW-05
 
     shutil.rmtree(first.directory)
     assert "valid until" in third.init("--renew", "400").out
@@ -189,6 +197,16 @@ def test_a_cluster_outlives_its_first_member(machines: list[Machine], url: str) 
     second.init()
     assert first.host not in (second.directory / "prometheus/prometheus.yml").read_text()
     first.join(third)
+    first.init("--renew", "--host", third.host)
+    config = first.config.read_text()
+    first.config.write_text(
+        config.replace(f"advertised.listeners=SASL_SSL://{first.host}", f"advertised.listeners=SASL_SSL://{third.host}")
+    )
+    first.start()
+    [(level, text)] = third.check("reachable")
+    assert level == "error" and "same address" in text
+    first.stop()
+    first.config.write_text(config)
     first.start()
     assert [(level, text.split()[1]) for level, text in first.check("member")] == [("ok", n) for n in "234"]
     assert consume("shop") == ["a", "b", "c"]
@@ -243,7 +261,7 @@ main(sys.argv[1:])"""
     interrupted = subprocess.run([sys.executable, "-c", script, "init", first.directory, *grow], check=False)
     assert interrupted.returncode == 9 and first.config.read_text() == single
     assert "Imported" in first.init(*grow).out
-    assert not [*first.directory.glob("systemd/*backup*")]
+    assert not [*first.directory.glob("*/*backup*")]
     first.init(*grow)
     assert "another odradek.cluster.postgres.url" in first.init("--postgres", f"{url}x", status=1).err
     first.start()
@@ -293,9 +311,17 @@ def test_members_share_a_bucket(machines: list[Machine], url: str, s3_location: 
     second.run("users", "update-files", "shop")
     assert consume("shop") == ["a"] and [*s3_location.connect().list("packs")]
     second.stop()
-    second.init("--single-node")
+    assert "backups will fail" not in second.init("--single-node").err
+    assert [*second.directory.glob("prometheus/*backup-alerts.yml")]
     second.start()
     assert consume("shop") == ["a"]
+    second.stop()
+    (second.directory / "cluster.properties").rename(second.config)
+    activate = [*ODRADEK, "cluster", "activate", second.config]
+    subprocess.run(activate, env=os.environ | s3_location.environment, timeout=TIMEOUT_S, check=True)
+    second.init()
+    second.start()
+    assert consume("shop") == ["a"] and second.check("member")
 
 
 def test_the_password_of_the_database_is_stored_only_in_private_files(machines: list[Machine]) -> None:
@@ -336,6 +362,7 @@ def test_an_unfit_database_is_reported_with_its_remedy(
         return error
 
     assert "verify-full" in first.create("--postgres", "postgresql://odradek@db.example.org/odradek", status=1).err
+    assert "sslrootcert" in first.create("--postgres", f"{tenant.url}?sslmode=verify-full", status=1).err
     assert "firewall" in fail(tenant.url_at(free_port()))
     assert "Set fsync=on" in fail(tenant.url)
     assert "CREATE SCHEMA odradek AUTHORIZATION" in fail(tenant.url, UNCHECKED)
@@ -374,6 +401,11 @@ def test_status_follows_the_standbys_of_the_database(machines: list[Machine]) ->
         database.primary.start()
         eventually(lambda: "asynchronous" in str(first.check("durable")), timeout_s=TIMEOUT_S, interval_s=1)
         assert [first.check(name)[0][0] for name in ("durable", "failover")] == ["warning", "warning"]
+        copy = [find_program("pg_basebackup"), "-d", database.primary.url(), "-Dcopy", "-cfast", "--max-rate=32k"]
+        stack.callback(stack.enter_context(subprocess.Popen([*copy, "--wal-method=fetch"])).kill)
+        eventually(lambda: [*Path().glob("copy/*")], timeout_s=TIMEOUT_S)
+        database.standby.stop()  # a base backup is not a standby
+        eventually(lambda: "no synchronous" in str(first.check("durable")), timeout_s=TIMEOUT_S, interval_s=1)
         setting = "odradek.cluster.postgres.storage.replicated=true"
         first.run("configs", "alter", "--entity-type", "brokers", "--entity-default", "--add-config", setting)
         eventually(lambda: first.check("durable")[0][0] == "unknown", timeout_s=TIMEOUT_S, interval_s=1)
