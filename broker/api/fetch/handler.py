@@ -93,6 +93,7 @@ if TYPE_CHECKING:
 
 FIRST_VERSION_WITH_STORAGE_ERROR: Final = 6
 FIRST_VERSION_WITH_REPLICA_STATE: Final = 15
+FIRST_VERSION_WITH_NODE_ENDPOINTS: Final = 16
 
 PARTITIONS_PER_STEP: Final = 32
 """A fetch that starts with more active partitions reads them in time slices, because each read may open files."""
@@ -665,7 +666,8 @@ class _FetchReader:
         if topic is None and isinstance(failure, NotLeader):  # the partition is not hosted
             topic = cached.topic if isinstance(cached.topic, str) else self._resolve_topic_id(cached.topic)
         leader = api.leader_hints.get_current_leader(topic, cached.params.partition, failure)
-        if leader is not None:
+        # Without the leader's address, kafka-python fails if it has not yet heard of that broker.
+        if leader is not None and self._context.api_version >= FIRST_VERSION_WITH_NODE_ENDPOINTS:
             leader_id, leader_epoch = leader
             result.current_leader = LeaderIdAndEpoch(leader_id=leader_id, leader_epoch=leader_epoch)
             self.leader_ids[leader_id] = None

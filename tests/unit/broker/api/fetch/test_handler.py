@@ -248,7 +248,8 @@ async def test_not_leader_error_includes_leader_hint(consumer: Consumer) -> None
     assert data.error_code == ErrorCode.NOT_LEADER_OR_FOLLOWER
     assert (data.current_leader.leader_id, data.current_leader.leader_epoch) == (OTHER_ID, 4)
     assert [(node.node_id, node.host, node.port) for node in response.node_endpoints] == [(OTHER_ID, "host2", 9002)]
-    assert not (await consumer.fetch(("t", 0, 0), version=15)).node_endpoints
+    (data,) = partition_responses(await consumer.fetch(("t", 0, 0), version=15))
+    assert data.current_leader.leader_id == -1  # this version has no addresses
 
 
 async def test_truncated_epoch_returns_diverging_epoch(consumer: Consumer) -> None:
