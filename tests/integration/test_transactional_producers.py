@@ -95,8 +95,7 @@ def test_abandoned_transaction_is_aborted_and_producer_fenced(
             late = abandoned.produce_with_retries(topic, abandoned.batch("late", sequence=2), version=version)
             assert late.error_code == INVALID_PRODUCER_EPOCH, version
         for version in new_client.supported_versions("end_txn"):
-            # Since v5 this looks like a retry of the abort that bumped the epoch.
-            expected = INVALID_TXN_STATE if version >= 5 else FENCED if version >= 2 else INVALID_PRODUCER_EPOCH
+            expected = FENCED if version >= 2 else INVALID_PRODUCER_EPOCH
             assert abandoned.finish(commit=True, version=version) == expected, version
         successor = RawProducer(new_client, abandoned.transactional_id).init()
         assert successor.producer_id == abandoned.producer_id
@@ -157,7 +156,7 @@ def test_end_txn_v5_retry_returns_bumped_epoch(
         assert producer.finish(commit=is_commit, version=5) == 0
         assert producer.epoch == before + 1
     producer.epoch = before
-    assert producer.finish(commit=not is_commit, version=5) == INVALID_TXN_STATE
+    assert producer.finish(commit=not is_commit, version=5) == (INVALID_TXN_STATE if is_commit else FENCED)
     assert _outcomes(client, topic) == [[is_commit], [is_commit]]
 
 

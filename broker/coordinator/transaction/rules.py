@@ -236,7 +236,8 @@ def _validate_end_with_epoch_bump(
             raise InvalidTxnState
         return False
     if metadata.state is not _completed_state_for(is_commit):
-        raise InvalidTxnState
+        # A commit after an abort by the coordinator needs an error that Kafka Streams survives (KAFKA-20785).
+        raise ProducerFenced if is_commit else InvalidTxnState
     return True
 
 

@@ -18,6 +18,7 @@ from tests.support.formats.segment_files import stored_batches
 pytestmark = pytest.mark.jvm
 
 STATE_TOPIC = "__transaction_state"
+INVALID_TXN_STATE, PRODUCER_FENCED = 48, 90
 
 
 def _retry_transient(send: Callable[[], Struct]) -> Struct:
@@ -196,7 +197,7 @@ def test_add_offsets_to_txn(pair: BrokerPair, unique: str, version: int) -> None
 
 @pytest.mark.parametrize("version", range(6))
 def test_end_txn(pair: BrokerPair, unique: str, version: int) -> None:
-    def run(_: BrokerProcess, client: RawClient) -> Any:
+    def run(broker: BrokerProcess, client: RawClient) -> Any:
         _prepare(client, unique)
         result = _init_producer_id(client, unique, 4)
         first_id = result.producer_id
@@ -229,6 +230,8 @@ def test_end_txn(pair: BrokerPair, unique: str, version: int) -> None:
             end(commit=outcome)
             for commit in (True, False):
                 end(commit=commit, epochs_behind=1)
+                if version >= 5 and commit and not outcome:  # Kafka 4.4 lacks the fix for KAFKA-20785
+                    assert observed.pop()[0] == (INVALID_TXN_STATE if broker is pair.kafka else PRODUCER_FENCED)
                 end(commit=commit, epochs_behind=2)
                 end(commit=commit, epochs_behind=-1)
                 end(commit=commit, id_offset=7_777)

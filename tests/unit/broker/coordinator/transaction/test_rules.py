@@ -103,7 +103,7 @@ def test_end_txn_v1_in_every_state(state: TransactionState, commit: object, abor
         (S.PREPARE_COMMIT, 51, 51, 51, 51),
         (S.PREPARE_ABORT, 51, 51, 51, 51),
         (S.COMPLETE_COMMIT, 48, "done", "ok", 48),
-        (S.COMPLETE_ABORT, 48, 48, "ok", "done"),
+        (S.COMPLETE_ABORT, 48, 90, "ok", "done"),
     ],
 )
 def test_end_txn_v2_in_every_state_with_current_and_previous_epoch(
@@ -210,7 +210,7 @@ def test_epoch_overflow_rotates_producer_id_and_allows_retry(*, is_commit: bool)
     ended = prepare_complete(after, now_ms=NOW)
     assert (ended.producer, ended.previous_producer_id, ended.next_producer_id) == (ProducerIdAndEpoch(900, 0), PID, -1)
     assert end_txn_outcome(ended, 32_766, is_commit=is_commit, version=2) == "done"
-    assert end_txn_outcome(ended, 32_766, is_commit=not is_commit, version=2) == 48
+    assert end_txn_outcome(ended, 32_766, is_commit=not is_commit, version=2) == (48 if is_commit else 90)
     assert end_txn_outcome(ended, 32_765, is_commit=is_commit, version=2) == 49
     assert end_txn_outcome(ended, 0, is_commit=False, version=2, pid=900) == "ok"
 
