@@ -103,6 +103,8 @@ class AuditLog:
         self.recent_denials = RecentEvents[Denial]()
         self.recent_failed_logins = RecentEvents[FailedLogin]()
         self._monotonic_ns = monotonic_ns
+        self._current_minute = 0
+        self._logged_logins: set[tuple[str, str, str, str]] = set()  # in that minute
         self._current_second = 0
         # The events logged in that second, by (type, whether the client is anonymous) and by source.
         self._logged: defaultdict[tuple[str, bool], Counter[str]] = defaultdict(Counter)
@@ -111,7 +113,7 @@ class AuditLog:
     def record_login(
         self, *, listener: str, mechanism: str, host: str, principal: str, is_reauthentication: bool = False
     ) -> None:
-        """Record a successful authentication.
+        """Record a successful authentication. Equal ones are logged once a minute, because clients reconnect often.
 
         Args:
             mechanism: An enabled SASL mechanism, or "SSL". It is a metric label, so it must not be client input.
@@ -119,9 +121,13 @@ class AuditLog:
             is_reauthentication: Whether the connection was already authenticated (KIP-368).
         """
         self.successful_logins[listener, mechanism, is_reauthentication] += 1
-        self._log(
-            logging.INFO, "login succeeded", principal=principal, host=host, listener=listener, mechanism=mechanism
-        )
+        if (minute := self._monotonic_ns() // 60_000_000_000) != self._current_minute:
+            self._current_minute = minute
+            self._logged_logins.clear()
+        event, login = "login succeeded", (principal, host, listener, mechanism)
+        if login not in self._logged_logins and self._admit(event, principal, host):
+            self._logged_logins.add(login)
+            self._write(logging.INFO, event, principal=principal, host=host, listener=listener, mechanism=mechanism)
 
     def record_failed_login(
         self,

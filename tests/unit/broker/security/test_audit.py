@@ -30,3 +30,14 @@ def test_denials_above_the_rate_limit_are_only_counted(caplog: pytest.LogCapture
         audit.record_decision(False, "User:bob", "10.0.0.1", TOPIC_READ, name, -1)
     assert audit.denials[TOPIC_READ] == MAX_EVENTS_PER_SECOND + 1
     assert {denial.resource_name for denial, _ in audit.recent_denials} == {"early"}
+
+
+def test_equal_logins_are_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    now_s = 0
+    audit = AuditLog(lambda: now_s * 1_000_000_000)
+    for now_s in range(120):  # noqa: B007
+        for host in ("10.0.0.1", "10.0.0.2"):
+            audit.record_login(listener="MAIN", mechanism="PLAIN", host=host, principal="User:bob")
+    assert ["10.0.0.1" in message for message in caplog.messages] == [True, False, True, False]
+    assert audit.successful_logins.total() == 240
