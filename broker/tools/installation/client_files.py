@@ -25,7 +25,7 @@ BROKER_USER = "odradek-broker"
 """The login with which the members of a generated cluster connect to each other."""
 
 _HEADER = "# `odradek users set-password` replaces this file. A path is relative to the client's working directory.\n"
-_JAVA_FAILOVER_SETTINGS = {
+JAVA_FAILOVER_SETTINGS = {
     "request.timeout.ms": "10000",
     "socket.connection.setup.timeout.ms": "5000",
     "socket.connection.setup.timeout.max.ms": "5000",
@@ -53,6 +53,7 @@ reconnect.backoff.max.ms=200
 _CLUSTER_TRANSACTION_SETTINGS = """\
 # The same issue makes a transaction hang after a broker has left the cluster, until another connection closes.
 connections.max.idle.ms=2000
+# If you set transaction.timeout.ms below 10000, lower socket.timeout.ms to the same value.
 """
 
 
@@ -122,7 +123,7 @@ class ClientFiles:
         # A consumer that may not create a missing topic would fail instead of waiting for it.
         properties["allow.auto.create.topics"] = "false"
         if self.is_for_cluster:
-            properties |= _JAVA_FAILOVER_SETTINGS
+            properties |= JAVA_FAILOVER_SETTINGS
         if self.ca_pem:
             for prefix in ("", "schema.registry.") if self.registry_url else ("",):
                 properties[f"{prefix}ssl.truststore.type"] = "PEM"

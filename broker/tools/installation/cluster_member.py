@@ -35,6 +35,7 @@ from odradek.broker.tools.installation.certificates import AUTHORITY_FILE
 from odradek.broker.tools.installation.client_files import (
     BROKER_USER,
     DEFAULT_MECHANISM,
+    JAVA_FAILOVER_SETTINGS,
     find_password,
     format_credentials,
     generate_password,
@@ -348,8 +349,12 @@ class ClusterMember(Installation):
         everyone = [Member.of(-1, host, port, config), *members]  # commands try the first address first
         addresses = list(dict.fromkeys(member.address for member in everyone))
         admin, prometheus = self.directory / ADMIN_FILE, self.directory / PROMETHEUS_FILE
-        text = set_properties(admin.read_text(), {"bootstrap.servers": ",".join(addresses)})
-        write_file(admin, text, owner=admin.lstat())
+        properties, changes = parse_config(text := admin.read_text()), {"bootstrap.servers": ",".join(addresses)}
+        if registry_urls := dict.fromkeys(member.registry_url for member in everyone if member.registry_url):
+            changes["schema.registry.url"] = ",".join(registry_urls)
+        if len(addresses) > 1:
+            changes |= {key: value for key, value in JAVA_FAILOVER_SETTINGS.items() if key not in properties}
+        write_file(admin, set_properties(text, changes), owner=admin.lstat())
         targets = sorted({member.http_url.removeprefix("https://") for member in everyone} - {""})
         if prometheus.exists():  # the operator may have moved it
             text = re.sub(

@@ -280,6 +280,9 @@ main(sys.argv[1:])"""
     produce("shop", "d")
     first.stop()
     cli.run("schemas", "list", "--command-config", "shop.properties")
+    second.run("schemas", "list")
+    admin = read_property_file(second.login[1])
+    assert admin["schema.registry.url"].count("https") == 2 and "request.timeout.ms" in admin
 
     first.config.write_text(member := first.config.read_text().replace("hours=168", "hours=720"))
     assert "stop all brokers" in first.init("--single-node", status=2).err and first.config.read_text() == member
