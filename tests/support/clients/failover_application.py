@@ -139,6 +139,7 @@ class KafkaPython:
 
     def abort(self) -> bool:
         """Close the producer instead, because version 3.0 would resend rejected offsets in the next transaction."""
+        self.producer.flush = lambda _: None  # otherwise `close` fails if a record is pending
         self.producer.close(timeout=0)
         return False
 
