@@ -1,6 +1,6 @@
 """The page "Run a cluster" works as pasted on three machines with systemd and Patroni (GROW-01 to GROW-06).
 
-The pauses of the applications are printed, but not asserted, because they depend on the load of the host.
+The pauses of the applications are appended to PAUSES_FILE, but not asserted, because they depend on the load of the host.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ HOSTS = FIRST, SECOND, _ = tuple(CLUSTER_ADDRESSES)
 ROLES = PRIMARY, _, _ = ("Leader", "Sync Standby", "Replica")
 CLONE = "home/alice/odradek"
 MIN_FAULT_S = 10
+PAUSES_FILE = ROOT / "build/cluster-pauses.log"
 
 
 def read_section(heading: str) -> list[str]:
@@ -128,7 +129,8 @@ def check_new_client(server: Server) -> None:
 def report(event: str, workload: FailoverWorkload, start_s: float) -> None:
     workload.wait_for_progress()
     pauses = ", ".join(f"{name} {pause_s:.0f}" for name, pause_s in workload.measure_pauses(start_s).items())
-    print(f"{event}; pauses in s: {pauses}")
+    with PAUSES_FILE.open("a") as file:
+        print(f"{time.strftime('%F %T')} {event}; pauses in s: {pauses}", file=file)
 
 
 def describe_promotion(servers: list[Server], start_s: float) -> str:
