@@ -149,9 +149,8 @@ def inject(fault: str, target: str, servers: list[Server], roles: dict[str, str]
         if fault == "kill":
             with ThreadPoolExecutor() as pool:
                 list(pool.map(Server.kill, victims))
-            faults.close()
-            for server in victims:
-                server.boot()
+                faults.close()
+                list(pool.map(Server.boot, victims))  # a broker is not ready until the database is
         time.sleep(MIN_FAULT_S)
         workload.wait_for_progress()
         names = ", ".join(f"{server.name} ({roles[server.name]})" for server in victims)
