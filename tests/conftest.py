@@ -32,6 +32,7 @@ from tests.support.services.seaweedfs import S3Location, SeaweedFS
 
 # Slow suites run first and small files last, so that all workers finish at about the same time.
 SUITE_ORDER = ("crash", "conformance", "integration", "property", "unit")
+LONGEST_FILE = "test_cluster_guide.py"
 TESTED_FILES = ROOT / "build/ci/tested-files"
 FAILURES = ROOT / "build/ci/failures"
 TEST_TIMES = ROOT / "build/ci/test-times"
@@ -136,6 +137,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 def _rank(item: pytest.Item) -> int:
+    if item.path.name == LONGEST_FILE:
+        return -1
     suite = item.nodeid.removeprefix("tests/").partition("/")[0]
     return SUITE_ORDER.index(suite) if suite in SUITE_ORDER else 0
 
