@@ -1,6 +1,6 @@
 """The page "Run a cluster" works as pasted on three machines with systemd and Patroni (GROW-01 to GROW-06).
 
-The pauses of the applications are appended to PAUSES_FILE, but not asserted, because they depend on the load of the host.
+The pauses of the applications are written to PAUSES_FILE. They are not asserted, because they depend on the load.
 """
 
 from __future__ import annotations
