@@ -11,10 +11,11 @@ import os
 import socket
 import stat
 import sys
+import time
 from contextlib import suppress
 from struct import Struct, pack
 
-QUERY = Struct("QQQ")  # request ID, position in the image, size
+QUERY = Struct("QQQd")  # request ID, position in the image, size, monotonic time
 REPLY = Struct("Q?")  # request ID, whether the write fails
 REPLY_TIMEOUT_S = 2
 """The write succeeds after this time, because the other process may be waiting for a lock that the writer holds."""
@@ -28,7 +29,7 @@ _MAX_WRITE_BYTES = 1 << 20
 
 def _should_fail(control: socket.socket, request_id: int, position: int, size: int) -> bool:
     with suppress(OSError):
-        control.send(QUERY.pack(request_id, position, size))
+        control.send(QUERY.pack(request_id, position, size, time.monotonic()))
         while reply := control.recv(REPLY.size):
             reply_id, should_fail = REPLY.unpack(reply)
             if reply_id == request_id:

@@ -35,6 +35,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
@@ -266,13 +267,15 @@ class FlakyDisk(LoopDisk):
 
         with control, ThreadPoolExecutor(_LOOKUP_THREADS) as executor, contextlib.suppress(ConnectionError):
             while query := control.recv(fuse_image.QUERY.size):
-                request_id, start, size = fuse_image.QUERY.unpack(query)
+                request_id, start, size, sent_s = fuse_image.QUERY.unpack(query)
                 paths = self._list_failing_files()
                 # A lookup needs the inode's lock, whose holder may be waiting for the device.
                 # After the timeout, the file's previous extents are used.
                 wait([executor.submit(update_extents, path) for path in paths], _LOOKUP_TIMEOUT_S)
                 parts = [extent.intersect(start, size) for path in paths for extent in extents.get(path, ())]
-                if failed := [part for part in parts if part.size > 0]:
+                # A late reply must not count as a failure, because the write succeeds without it.
+                is_in_time = time.monotonic() - sent_s < fuse_image.REPLY_TIMEOUT_S * 0.75
+                if failed := [part for part in parts if part.size > 0 and is_in_time]:
                     self._on_failure()
                     self._failed_writes += failed
                 control.send(fuse_image.REPLY.pack(request_id, bool(failed)))
