@@ -70,6 +70,7 @@ STORIES: list[tuple[str, dict[str, set[str] | str]]] = [
         "shop",
         {
             "users create shop --produce orders": expand(f"topic orders {PRODUCE}"),
+            "users update-files shop": expand(f"topic orders {PRODUCE}"),
             f"acls add {DENY_ALL}": SET_UP,
             f"acls remove {DENY_ALL}": expand(f"topic orders {PRODUCE}"),
         },
