@@ -281,8 +281,12 @@ def test_only_the_producer_files_have_more_than_the_connection_settings(servers:
     """DAY-06"""
     ClientFiles(user="a", password="b", bootstrap_servers=servers).write(ClientPaths.of(Path(), "a"))
     common, producer = read_settings("a.librdkafka.conf"), read_settings("a.producer.conf")
-    assert {key.split(".")[0] for key in common} == {"bootstrap", "security", "sasl"}
-    assert producer == common | {"enable.idempotence": "true"}, "old versions of librdkafka reject newer settings"
+    timeouts, producer_settings = set[str](), {"enable.idempotence": "true"}
+    if "," in servers:  # GROW-05
+        timeouts = {"socket.timeout.ms", "socket.connection.setup.timeout.ms", "topic.metadata.refresh.interval.ms"}
+        producer_settings["request.timeout.ms"] = "10000"
+    assert {key for key in common if key.split(".")[0] not in ("bootstrap", "security", "sasl")} == timeouts
+    assert producer == common | producer_settings, "old versions of librdkafka reject newer settings"
     transactional = read_settings("a.transactional.conf")
     assert producer.items() < transactional.items() and transactional["reconnect.backoff.max.ms"] == "200"
     assert ("connections.max.idle.ms" in transactional) == ("," in servers)
