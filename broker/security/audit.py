@@ -113,7 +113,7 @@ class AuditLog:
     def record_login(
         self, *, listener: str, mechanism: str, host: str, principal: str, is_reauthentication: bool = False
     ) -> None:
-        """Record a successful authentication. Equal ones are logged once a minute, because clients reconnect often.
+        """Record a successful authentication. Repeated logins are counted, but logged only once a minute.
 
         Args:
             mechanism: An enabled SASL mechanism, or "SSL". It is a metric label, so it must not be client input.

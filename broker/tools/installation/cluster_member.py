@@ -160,7 +160,7 @@ class ClusterServices:
 
 
 def _set_environment(bucket_variables: str) -> None:
-    """Give this process the environment of the service, so that what works here also works there."""
+    """Use the service's environment variables, so that the checks do not depend on the caller's credentials."""
     for name in [name for name in os.environ if name.startswith("PG")]:
         del os.environ[name]
     os.environ["HOME"] = os.devnull  # the service has no ~/.pgpass and no ~/.postgresql

@@ -398,7 +398,7 @@ class ObjectStoreRow(NamedTuple):
 
 
 class MemberState(NamedTuple):
-    """What a broker reports about itself. Brokers of all versions exchange it, so its fields must not change."""
+    """A broker's version and certificate expiry. The fields must not change, because all versions exchange them."""
 
     version: str
     certificate_expiry_ms: int | None
