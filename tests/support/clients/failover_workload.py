@@ -38,7 +38,8 @@ class FailoverWorkload(Workload):
         specs, topics = [], {}
         for library in self._libraries:
             if library == "java":
-                program = java.program_command(ROOT / "tests/support/jvm/FailoverApplication.java")
+                path = ROOT / "tests/support/jvm/FailoverApplication.java"
+                program = java.program_command(path, other_sources=[path.with_name("Actor.java")])
             else:
                 program = [build_program(directory, "actor")] if library == "franz-go" else [*PYTHON_PROGRAM, library]
             program = server.client_command("sh", "-ec", 'set -a; . ./app.env; exec "$@"', "sh", *program)

@@ -22,20 +22,15 @@ import org.apache.kafka.common.serialization.StringSerializer;
  */
 public class Actor {
     private static final ObjectMapper JSON = new ObjectMapper();
-    private static JsonNode options, settings;
-    private static String incarnation, topic;
     private static PrintStream journal;
-    private static KafkaProducer<String, String> producer;
-    private static KafkaConsumer<String, String> consumer;
+    static JsonNode options, settings;
+    static String incarnation, topic;
+    static KafkaProducer<String, String> producer;
+    static KafkaConsumer<String, String> consumer;
+    static Consumer<Exception> onSendError = Actor::fail;
 
     public static void main(String[] arguments) throws Exception {
-        Thread.setDefaultUncaughtExceptionHandler((thread, error) -> fail(error));
-        options = JSON.readTree(arguments[1]);
-        settings = options.get("settings");
-        incarnation = options.get("incarnation").asText();
-        topic = options.get("topics").fieldNames().next();
-        journal = new PrintStream(options.get("journal").asText());
-        record("producer", "name", incarnation, "may_repeat", false);
+        start(arguments[1]);
         switch (arguments[0]) {
             case "once" -> {
                 startProducer(Map.of());
@@ -59,12 +54,22 @@ public class Actor {
         }
     }
 
+    static void start(String json) throws Exception {
+        Thread.setDefaultUncaughtExceptionHandler((thread, error) -> fail(error));
+        options = JSON.readTree(json);
+        settings = options.get("settings");
+        incarnation = options.get("incarnation").asText();
+        topic = options.get("topics").fieldNames().next();
+        journal = new PrintStream(options.get("journal").asText());
+        record("producer", "name", incarnation, "may_repeat", false);
+    }
+
     private static void fail(Throwable error) {
         error.printStackTrace();
         System.exit(1);
     }
 
-    private static void record(String event, Object... fields) {
+    static void record(String event, Object... fields) {
         var entry = JSON.createObjectNode().put("event", event).putNull("at");
         for (int index = 0; index < fields.length; index += 2) {
             entry.putPOJO((String) fields[index], fields[index + 1]);
@@ -93,7 +98,7 @@ public class Actor {
     }
 
     /** Call step with a new name until stdin closes. */
-    private static void repeat(Consumer<String> step) throws InterruptedException {
+    static void repeat(Consumer<String> step) throws InterruptedException {
         Thread input = new Thread(() -> new Scanner(System.in).hasNext());
         input.start();
         for (int count = 0; input.isAlive(); count++) {
@@ -102,20 +107,21 @@ public class Actor {
         }
     }
 
-    private static void send(String target, String value, String transaction) {
+    static void send(String target, String value, String transaction) {
         int partition = (int) (Math.random() * options.get("topics").get(topic).asInt());
         record("writing", "producer", incarnation, "partition", List.of(target, partition), "value", value,
             "transaction", transaction);
         producer.send(new ProducerRecord<>(target, partition, null, value), (metadata, error) -> {
             if (error != null) {
-                fail(error);
+                onSendError.accept(error);
+            } else {
+                record("written", "value", value, "offset", metadata.hasOffset() ? metadata.offset() : null);
             }
-            record("written", "value", value, "offset", metadata.offset());
         });
     }
 
     /** Journal each poll as its own sessions. */
-    private static ConsumerRecords<String, String> read(String name) {
+    static ConsumerRecords<String, String> read(String name) {
         var messages = consumer.poll(Duration.ofMillis(200));
         for (var message : messages) {
             String session = name + "/" + message.partition();
