@@ -23,6 +23,8 @@ from odradek.config.sources import SourcedValue
 
 _logger = logging.getLogger(__name__)
 
+POSTGRES_URL_KEY = "odradek.cluster.postgres.url"
+
 
 class ConfigSource(IntEnum):
     """The layer that a value comes from, with the IDs used by DescribeConfigs."""
@@ -89,7 +91,7 @@ class ConfigResolver:
     @property
     def is_clustered(self) -> bool:
         """Whether the config selects cluster mode."""
-        return bool(self.get("odradek.cluster.postgres.url"))
+        return bool(self.get(POSTGRES_URL_KEY))
 
     def get(self, name: str) -> Any:
         """Return a key's parsed effective value at the broker level.

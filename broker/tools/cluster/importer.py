@@ -36,7 +36,6 @@ from odradek.broker.metadata.snapshot import encode_snapshot, image_records
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA
 from odradek.broker.remote.fence import revoke_claim
 from odradek.broker.tools.cluster.session import (
-    POSTGRES_URL_KEY,
     MigrationError,
     MigrationSummary,
     begin_import,
@@ -51,7 +50,7 @@ from odradek.broker.tools.inventory import Progress
 from odradek.broker.tools.verify.catalog import RemoteTier
 from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.broker.tools.verify.object_store import ObjectStoreVerifier
-from odradek.config.resolver import ConfigResolver
+from odradek.config.resolver import POSTGRES_URL_KEY, ConfigResolver
 from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.fs import FileSystem

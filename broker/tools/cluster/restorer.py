@@ -32,13 +32,13 @@ from odradek.broker.metadata.snapshot import encode_snapshot, image_records
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.tools.cluster.session import (
-    POSTGRES_URL_KEY,
     TOOL_NODE_ID,
     MigrationError,
     check_config,
     read_cluster,
 )
 from odradek.broker.tools.inventory import DAMAGE, Progress
+from odradek.config.resolver import POSTGRES_URL_KEY
 from odradek.storage.errors import CorruptRemoteObject
 from odradek.storage.remote.layout import CLUSTER_KEY, decode_document, encode_owner
 

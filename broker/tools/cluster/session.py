@@ -29,10 +29,9 @@ from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.tools.repair.plan import Change
 from odradek.config.builders import build_cluster_config
-from odradek.config.resolver import ConfigResolver
+from odradek.config.resolver import POSTGRES_URL_KEY, ConfigResolver
 from odradek.storage.env.clock import SystemRng
 
-POSTGRES_URL_KEY: Final = "odradek.cluster.postgres.url"
 TOOL_NODE_ID: Final = -1
 POLL_INTERVAL_S: Final = 0.1
 

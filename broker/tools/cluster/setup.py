@@ -21,7 +21,6 @@ from odradek.broker.cluster.startup import check_sessions, claim_store
 from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.snapshot import encode_snapshot
 from odradek.broker.tools.cluster.session import (
-    POSTGRES_URL_KEY,
     MigrationError,
     begin_import,
     complete_import,
@@ -29,7 +28,7 @@ from odradek.broker.tools.cluster.session import (
     read_cluster,
     read_complete_cluster,
 )
-from odradek.config.resolver import ConfigResolver
+from odradek.config.resolver import POSTGRES_URL_KEY, ConfigResolver
 from odradek.protocol.stored.cluster import FeatureLevelRecord
 from odradek.storage.env.clock import SystemClock
 

@@ -29,7 +29,7 @@ from odradek.broker.security.jaas import SCRAM_LOGIN_MODULE
 from odradek.broker.tools.cluster import setup
 from odradek.broker.tools.cluster.exporter import ClusterExport
 from odradek.broker.tools.cluster.importer import ClusterImport
-from odradek.broker.tools.cluster.session import POSTGRES_URL_KEY, MigrationSummary
+from odradek.broker.tools.cluster.session import MigrationSummary
 from odradek.broker.tools.installation import templates
 from odradek.broker.tools.installation.certificates import AUTHORITY_FILE
 from odradek.broker.tools.installation.client_files import (
@@ -57,7 +57,7 @@ from odradek.broker.tools.inventory import Progress
 from odradek.config.extras import require_configured_extras
 from odradek.config.listeners import format_local_address, is_loopback
 from odradek.config.loader import load_config
-from odradek.config.resolver import ConfigResolver
+from odradek.config.resolver import POSTGRES_URL_KEY, ConfigResolver
 from odradek.protocol.uuids import format_uuid, random_uuid
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.names import MIGRATED_FILE

@@ -26,9 +26,9 @@ from odradek.broker.tools.installation.client_files import (
     format_credentials,
     generate_password,
 )
-from odradek.broker.tools.installation.members import POSTGRES_URL_KEY
 from odradek.config.listeners import format_local_address
 from odradek.config.loader import INIT_HEADER
+from odradek.config.resolver import POSTGRES_URL_KEY
 from odradek.config.sources import read_properties
 
 ADMIN, METRICS_USER = "admin", "prometheus"

@@ -10,12 +10,12 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.errors import BrokerConnectionError, raise_for_error
 from odradek.broker.client.requests import BROKER_RESOURCE, build_describe_configs
 from odradek.config.listeners import WILDCARD_HOSTS, format_local_address
-from odradek.config.resolver import ConfigSource
+from odradek.config.resolver import POSTGRES_URL_KEY, ConfigSource
 from odradek.protocol.messages.describe_cluster import DescribeClusterRequest
 
 TIMEOUT_S = 5.0
 HTTP_LISTENER, REGISTRY_LISTENER = "odradek.http.listener", "odradek.schema.registry.listener"
-POSTGRES_URL_KEY, _HTTP_TLS = "odradek.cluster.postgres.url", "odradek.http.ssl.enable"
+_HTTP_TLS = "odradek.http.ssl.enable"
 
 
 class Member(NamedTuple):
