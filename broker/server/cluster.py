@@ -32,6 +32,7 @@ from odradek.broker.cluster.database_usage import MAX_BYTES_KEY, DatabaseUsageMo
 from odradek.broker.cluster.errors import ClusterError, DatabaseRegressed
 from odradek.broker.cluster.host import ClusterHosting
 from odradek.broker.cluster.membership.health import ClusterHealth
+from odradek.broker.cluster.membership.isolation import wait_until_isolated
 from odradek.broker.cluster.membership.leadership import LeadershipManager, active_brokers, find_failed_brokers
 from odradek.broker.cluster.membership.manager import MembershipManager
 from odradek.broker.cluster.membership.watchdog import WATCHDOG_INTERVAL_MS, WriteWatchdog, wait_until_probe_passes
@@ -350,6 +351,7 @@ class ClusterMode:
             on_disk_full=self._shutdown.fail,
         )
         self._runtime.scheduler.schedule_periodic("write watchdog", WATCHDOG_INTERVAL_MS, watchdog.check)
+        self.context.tasks.spawn("isolation", self._restart_when_isolated())
         listeners = build_network_config(self._runtime.static_resolver).listeners
         if self._runtime.authorizer is not None or any(each.uses_sasl or each.uses_tls for each in listeners):
             self.context.tasks.spawn("staleness", self._restart_when_metadata_is_stale())
@@ -384,6 +386,11 @@ class ClusterMode:
     def _restart_without_handover(self, reason: str) -> None:
         self._can_hand_over = False  # it would need the service that has failed
         self._shutdown.request_restart(reason)
+
+    async def _restart_when_isolated(self) -> None:
+        """Disconnect the clients, which then turn to the other brokers."""
+        assert self.peers is not None
+        self._restart_without_handover(await wait_until_isolated(self.context, self.peers))
 
     async def _restart_when_metadata_is_stale(self) -> None:
         """Fail closed. Clients retry after a disconnect, but most treat an authorization error as fatal."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
+from itertools import permutations
 from unittest import mock
 
 import pytest
 
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.checks.liveness import TOPIC, Prober, read_health
+from tests.simulation.client import Retriable
 from tests.simulation.faults.services import Route, find_sockets
 from tests.simulation.runner import Result
 from tests.simulation.simulation import Simulation
@@ -22,8 +24,8 @@ pytestmark = pytest.mark.external
 SESSION_TIMEOUT_S = 6
 
 
-async def start_cluster(simulation: Simulation) -> Prober:
-    simulation.create_cluster({}, size=2, database_host_count=2)
+async def start_cluster(simulation: Simulation, size: int = 2) -> Prober:
+    simulation.create_cluster({}, size=size, database_host_count=2)
     await simulation.start_nodes()
     prober = Prober(simulation, "prober")
     await prober.client.create_topic(TOPIC, 2)
@@ -103,10 +105,48 @@ def test_a_deposed_leader_does_not_judge_sequences_by_its_stale_state(simulate: 
         producer, records = Producer(client), [Record(timestamp=simulation.now_ms())]
         await producer.send(partition, records)
         simulation.network.links[deposed.host, simulation.database.primary_host].silence_count += 1
-        await asyncio.sleep(2 * SESSION_TIMEOUT_S)
+        await asyncio.sleep(SESSION_TIMEOUT_S + 2)  # soon afterwards, it notices and restarts
         for node_id, error_code in ((3 - deposed.id, ErrorCode.NONE), (deposed.id, ErrorCode.NOT_LEADER_OR_FOLLOWER)):
             rows = await producer.request(await client.connect(node_id), [await producer.enqueue(partition, records)])
             assert rows[partition].error_code == error_code
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("reaches_peers", [False, True])
+def test_a_broker_that_is_cut_off_disconnects_its_clients(simulate: Callable[..., Result], reaches_peers: bool) -> None:
+    """Otherwise a client that is connected to no other broker would keep getting the old leaders from it."""
+
+    async def scenario(simulation: Simulation) -> None:
+        prober, [node, *peers] = await start_cluster(simulation, size=3), simulation.nodes
+        hosts = [simulation.database.primary_host, *(peer.host for peer in peers if not reaches_peers)]
+        links = [simulation.network.links[pair] for host in hosts for pair in permutations((node.host, host))]
+        connection = await prober.client.connect(node.id)
+        for link in links:
+            link.silence_count += 1
+        await asyncio.sleep(13)
+        with pytest.raises(Retriable, match="disconnected"):
+            await connection.request("describe_cluster", 0)
+        await prober.client.retry(lambda: prober.write(peers[0].id), timeout_s=5)
+        for link in links:
+            link.silence_count -= 1
+        await simulation.wait_until(lambda: node.is_started, 30, "the broker rejoins")
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_brokers_keep_serving_if_the_primary_is_lost_with_one_of_them(
+    simulate: Callable[..., Result], size: int
+) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        prober, [lost, *others] = await start_cluster(simulation, size), simulation.nodes
+        connections = [await prober.client.connect(node.id) for node in others]
+        simulation.network.down_hosts |= {lost.host, simulation.database.primary_host}
+        await asyncio.sleep(10 * SESSION_TIMEOUT_S)
+        for connection in connections:
+            assert len((await connection.request("describe_cluster", 0)).brokers) == size
+        simulation.network.down_hosts.clear()
 
     simulate(scenario)
 
