@@ -27,7 +27,7 @@ BROKER_USER = "odradek-broker"
 _HEADER = "# `odradek users set-password` replaces this file. A path is relative to the client's working directory.\n"
 JAVA_FAILOVER_SETTINGS = {
     "request.timeout.ms": "10000",
-    "socket.connection.setup.timeout.ms": "5000",
+    "socket.connection.setup.timeout.ms": "2000",  # unlike in librdkafka, this excludes TLS and the login
     "socket.connection.setup.timeout.max.ms": "5000",
     "metadata.max.age.ms": "5000",
 }

@@ -93,7 +93,7 @@ class Librdkafka:
 
 
 class KafkaPython:
-    """Maps the variables to its options. It has no timeout for connecting."""
+    """Maps the variables to its options."""
 
     def __init__(self) -> None:
         options = {
@@ -105,8 +105,13 @@ class KafkaPython:
             "ssl_cafile": "SSL_CA_LOCATION",
         }
         self._config: dict[str, Any] = {option: os.environ[f"KAFKA_{name}"] for option, name in options.items()}
-        for option in ("request_timeout_ms", "metadata_max_age_ms"):
-            if value := os.environ.get(f"KAFKA_{option.upper()}"):
+        timeouts = {
+            "request_timeout_ms": "REQUEST_TIMEOUT_MS",
+            "bootstrap_timeout_ms": "CONNECTION_TIMEOUT_MS",  # it spends all this time on a silent bootstrap server
+            "metadata_max_age_ms": "METADATA_MAX_AGE_MS",
+        }
+        for option, name in timeouts.items():
+            if value := os.environ.get(f"KAFKA_{name}"):
                 self._config[option] = int(value)
 
     def start_producer(self, transactional_id: str | None) -> None:
@@ -172,7 +177,9 @@ class Application(Actor):
         if kind != "consumer":
             self._retry(partial(client.start_producer, options.name if kind == "transform" else None))
         if kind != "once":
-            client.subscribe(self._topic, self.settings["group"], should_commit=kind == "consumer")
+            self._retry(
+                partial(client.subscribe, self._topic, self.settings["group"], should_commit=kind == "consumer")
+            )
 
     def step(self) -> None:
         name = next(self._names)

@@ -29,8 +29,9 @@ func readGeneratedSettings() []kgo.Opt {
 	if timeout, err := time.ParseDuration(os.Getenv("KAFKA_REQUEST_TIMEOUT_MS") + "ms"); err == nil {
 		config = append(config, kgo.ProduceRequestTimeout(timeout/2), kgo.RequestTimeoutOverhead(timeout/2))
 	}
+	// A Metadata request can queue behind five Produce requests, and each of them dials a silent broker twice.
 	if timeout, err := time.ParseDuration(os.Getenv("KAFKA_CONNECTION_TIMEOUT_MS") + "ms"); err == nil {
-		config = append(config, kgo.DialTimeout(timeout))
+		config = append(config, kgo.DialTimeout(timeout/5))
 	}
 	if age, err := time.ParseDuration(os.Getenv("KAFKA_METADATA_MAX_AGE_MS") + "ms"); err == nil {
 		config = append(config, kgo.MetadataMaxAge(age), kgo.MetadataMinAge(min(age, 5*time.Second)))
