@@ -132,10 +132,10 @@ class ClusterExport:
             write_metadata_log(self._fs, self._dirs.metadata_dir, cluster.cluster_id, self._config, records)
             if self._config.is_tiering_enabled:
                 await adopt_claim(self._fs, self._dirs.metadata_dir.path, context.store)
+            await self._report_topic_defaults(context)
             # Raises WriterFenced if the cluster has been activated meanwhile.
             await database.metadata_connection.fetch("SELECT odradek.lock_writer($1)", context.writer.id)
             self._dirs.commit(self._progress)
-            await self._report_topic_defaults(context)
         return MigrationSummary(
             cluster.cluster_id, len(image.topics_by_id), len(partitions), self._size_bytes, self._changes
         )
