@@ -217,6 +217,7 @@ def test_recovery_that_lacks_space_completes_without_a_restart(broker, tmp_path,
 @pytest.mark.full
 @pytest.mark.jvm
 def test_kafka_ignores_the_quarantine(broker, tmp_path):
+    broker.properties["odradek.log.journal.enable"] = "false"  # the journal would repair the damaged batch
     with start(broker) as client:
         client.create_topic("t")
         for value in "abc":
