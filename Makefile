@@ -69,8 +69,10 @@ PURE_FILES := $$(grep -rl --include='*.py' mark.pure tests)
 CLUSTER_SAMPLE := $(foreach name,aiokafka confluent_kafka java_tools java_transactions kafka_python kcat \
 	verifiable_clients,tests/conformance/test_$(name).py) \
 	'tests/conformance/test_secure_clients.py::test_round_trip[franz-go-SCRAM-SHA-256]'
-# Three machines and twelve applications. Beside this test, the JVMs of other tests get too little CPU time.
-EXCLUSIVE_TEST := tests/integration/container/test_cluster_guide.py::test_single_node_grows_into_a_cluster
+# At full size, these run after the others. The first leaves too little CPU time for the JVMs of other tests.
+# The second gets too little, because `make install` compiles at the lowest priority.
+EXCLUSIVE_TESTS := $(if $(FULL),$(addprefix tests/integration/container/, \
+	test_cluster_guide.py::test_single_node_grows_into_a_cluster test_install_guide.py))
 # The default selection of `make test-lowest`, which uses every runtime dependency.
 LOWEST_SAMPLE := $(addprefix tests/unit/protocol/,codec/test_schema.py records/test_compression.py records/test_crc.py) \
 	tests/unit/broker/schemas/formats \
@@ -296,8 +298,8 @@ test-extended: setup dev jvm $(if $(FULL),compose)
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) -n 3 $(CLUSTER_SAMPLE)
 	ODRADEK_TEST_BROKER=cluster-s3 $(PYTEST) tests/conformance/test_kcat.py
 	ODRADEK_PURE=1 $(PYTEST) --suite=extended -m pure $(PURE_FILES)
-	$(PYTEST) $(PARALLEL) --durations=40 --suite=extended -m "not pure" --deselect $(EXCLUSIVE_TEST) tests
-	$(if $(FULL),$(PYTEST) $(EXCLUSIVE_TEST))
+	$(PYTEST) $(PARALLEL) --durations=40 --suite=extended -m "not pure" $(EXCLUSIVE_TESTS:%=--deselect=%) tests
+	$(if $(FULL),$(PYTEST) $(EXCLUSIVE_TESTS))
 
 test-all: setup
 	$(MAKE) FULL=1 test test-extended
