@@ -18,7 +18,7 @@ from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.object_store import apply_store_defaults, check_tiered_storage
 from odradek.config.providers import resolve_variables
-from odradek.config.resolver import ConfigResolver
+from odradek.config.resolver import POSTGRES_URL_KEY, ConfigResolver
 from odradek.config.security_checks import check_ignored_settings
 from odradek.config.sources import ConfigLayer, SourcedValue, parse_environment, parse_overrides, read_properties
 from odradek.config.validation import check_consistency, check_cordoned_log_dirs
@@ -257,7 +257,7 @@ def _derive_listeners(advertised: SourcedValue) -> SourcedValue:
 
 def _check_cluster_mode(resolver: ConfigResolver) -> list[str]:
     """Return a warning for each setting of a KRaft quorum, which PostgreSQL replaces, or raise InvalidConfig."""
-    url = resolver.get("odradek.cluster.postgres.url")
+    url = resolver.get(POSTGRES_URL_KEY)
     if not url.startswith(("postgresql://", "postgres://")):
         raise InvalidConfig("odradek.cluster.postgres.url must be postgresql://user:password@host:port/database")
     # The driver would send the rest of such a password to DNS or as the database name, which errors quote.

@@ -76,6 +76,7 @@ from odradek.broker.server.components import (
 from odradek.broker.server.mode import SharedSteps, ShutdownControl
 from odradek.broker.server.remote_reader import create_remote_reader
 from odradek.config.builders import build_cluster_config, build_network_config
+from odradek.config.resolver import POSTGRES_URL_KEY
 from odradek.protocol.uuids import format_uuid, random_uuid
 from odradek.storage.dirs.cluster_cache import check_cache_dir, reset_cache_dir
 from odradek.storage.dirs.errors import InconsistentDirs
@@ -135,7 +136,7 @@ class ClusterMode:
             now_ms=lambda: runtime.clock.now_ms(),
         )
         config = build_cluster_config(runtime.static_resolver)
-        database = ClusterDatabase(get("odradek.cluster.postgres.url"), writer, has_connected=is_rejoining)
+        database = ClusterDatabase(get(POSTGRES_URL_KEY), writer, has_connected=is_rejoining)
         self.context = context = ClusterContext(
             config=config,
             writer=writer,
@@ -166,7 +167,7 @@ class ClusterMode:
         )
         self.database_durability = DatabaseDurabilityMonitor(
             database.catalog_connection,
-            get("odradek.cluster.postgres.url"),
+            get(POSTGRES_URL_KEY),
             lambda: runtime.dynamic_config.resolver(self.controller.image).get(REPLICATED_STORAGE_KEY),
         )
         self.wal = WriteAheadLog(context, lambda: self.offloader.request(), lambda: self.database_usage.limit_error)
