@@ -28,6 +28,7 @@ public class Actor {
     static KafkaProducer<String, String> producer;
     static KafkaConsumer<String, String> consumer;
     static Consumer<Exception> onSendError = Actor::fail;
+    static boolean mayOmitOffset;
 
     public static void main(String[] arguments) throws Exception {
         start(arguments[1]);
@@ -115,7 +116,8 @@ public class Actor {
             if (error != null) {
                 onSendError.accept(error);
             } else {
-                record("written", "value", value, "offset", metadata.hasOffset() ? metadata.offset() : null);
+                Long offset = mayOmitOffset && !metadata.hasOffset() ? null : metadata.offset();
+                record("written", "value", value, "offset", offset);
             }
         });
     }

@@ -17,6 +17,7 @@ public class FailoverApplication extends Actor {
         String kind = arguments[0];
         start(arguments[1]);
         onSendError = System.out::println;
+        mayOmitOffset = true;
         CONFIG.load(new FileReader("app.properties"));
         if (kind.equals("transform")) {
             CONFIG.put("transactional.id", options.get("name").asText());
