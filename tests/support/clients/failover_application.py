@@ -126,7 +126,11 @@ class KafkaPython:
         self.consumer.partitions_for_topic(topic)  # a leader that joins without metadata never assigns partitions
 
     def poll(self) -> list[Record]:
-        batches = self.consumer.poll(timeout_ms=POLL_S * 1000).values()
+        try:
+            batches = self.consumer.poll(timeout_ms=POLL_S * 1000).values()
+        except kafka.errors.RetriableError as error:  # version 3.0 does not retry a failed metadata refresh here
+            emit(repr(error))
+            return []
         self._group_metadata = self.consumer.group_metadata()
         return [(each.partition, each.offset, each.value) for batch in batches for each in batch]
 
