@@ -236,12 +236,12 @@ def test_single_node_grows_into_a_cluster(tmp_path: Path) -> None:
                 eventually(lambda each=server: each.run(f"odradek topics list {LOGIN}"), timeout_s=TIMEOUT_S)
                 time.sleep(MIN_FAULT_S)
                 report(f"upgrade {server.name}", workload, start_s)
-            wait_until_redundant(servers)
+            role = wait_until_redundant(servers)[servers[2].name]
             assert first.run(f"odradek status {LOGIN} || true").count("runs Odradek 99.0.0") == len(servers)
 
             start_s = time.time()
             replace_last_machine(servers)
-            report("replace a machine", workload, start_s)
+            report(f"replace a machine ({role}): {describe_promotion(servers, start_s)}", workload, start_s)
             upgrade(servers[2], "99.0.0")
             wait_until_redundant(servers)
         assert first.run(f"odradek consume orders --from-beginning --exit-at-end {LOGIN}") == 2 * "order\n"
