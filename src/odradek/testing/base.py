@@ -60,6 +60,7 @@ EMBEDDED_DEFAULTS = {"group.initial.rebalance.delay.ms": "100", "odradek.log.jou
 """Defaults that differ from those of `odradek serve`: a short delay lets consumers share their first rebalance,
 and test data need not survive a power failure."""
 STORE_URL_KEY = "odradek.object.store.url"
+POSTGRES_URL_KEY = "odradek.cluster.postgres.url"
 RETENTION_INTERVAL_KEY = "log.retention.check.interval.ms"
 FIRST_RETENTION_DELAY_MS = 300_000
 """After `advance_clock`, new records of clients look old. A periodic check must not delete them during the test."""

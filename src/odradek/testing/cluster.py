@@ -22,6 +22,7 @@ from odradek.testing.base import (
     HTTP_LISTENER_KEY,
     LISTENER_KEYS,
     LOG_DIR_KEYS,
+    POSTGRES_URL_KEY,
     REGISTRY_LISTENER_KEY,
     AsyncKafka,
     EmbeddedKafka,
@@ -31,7 +32,6 @@ from odradek.testing.postgres import PostgresServer
 from odradek.testing.records import ConfigValue, Topic
 
 START_TIMEOUT_S = 120.0
-POSTGRES_URL_KEY = "odradek.cluster.postgres.url"
 MAX_SKEW_KEY = "odradek.cluster.clock.max.skew.ms"
 MANAGED_KEYS = {
     *("node.id", "broker.id", "metadata.log.dir", *LOG_DIR_KEYS),

@@ -27,6 +27,7 @@ from odradek.testing.base import (
     HTTP_LISTENER_KEY,
     LISTENER_KEYS,
     LOG_DIR_KEYS,
+    POSTGRES_URL_KEY,
     REGISTRY_LISTENER_KEY,
     REGISTRY_URL_KEY,
     STORE_URL_KEY,
@@ -34,7 +35,7 @@ from odradek.testing.base import (
 
 CONSOLE_PORT = 9404
 REGISTRY_PORT = 8081
-STORAGE_KEYS = (*LOG_DIR_KEYS, "metadata.log.dir", STORE_URL_KEY, "odradek.cluster.postgres.url")
+STORAGE_KEYS = (*LOG_DIR_KEYS, "metadata.log.dir", STORE_URL_KEY, POSTGRES_URL_KEY)
 ADDRESS_KEYS = (*LISTENER_KEYS, HTTP_LISTENER_KEY, REGISTRY_LISTENER_KEY)
 DEMO_HINT = """
 
