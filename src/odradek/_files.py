@@ -1,12 +1,80 @@
-"""Writes small files that hold settings or secrets."""
+"""Reads the files that users save, and writes small files that hold settings or secrets."""
 
 from __future__ import annotations
 
+import codecs
+import errno
 import os
+import re
 import tempfile
 from pathlib import Path
 
 from odradek import _platform
+
+MAX_SETTINGS_BYTES = 1 << 20  # properties, passwords, tokens and other settings
+MAX_DOCUMENT_BYTES = 64 << 20  # plans, offsets, schemas, certificates and keys
+
+# A byte order mark with an ASCII character somewhere after it, or only ASCII characters at the start.
+_WIDE_ENCODINGS = {
+    "UTF-32": rb"\xff\xfe\0\0(....)*?@\0\0\0|\0\0\xfe\xff|(@\0\0\0){2}(@\0\0\0|\Z){2}|(\0\0\0@){2}(\0\0\0@|\Z){2}",
+    "UTF-16": rb"\xff\xfe(..)*?@\0|\xfe\xff(..)*?\0@|(@\0){2}(@\0|\Z){2}|(\0@){2}(\0@|\Z){2}",
+}
+
+
+class FileContentError(OSError):
+    """A file is too large, or is not text in the expected encoding. `strerror` has the cause without the name."""
+
+    def __str__(self) -> str:
+        return f"{self.filename}: {self.strerror}"
+
+
+def check_encoding(head: bytes, name: str) -> None:
+    """Raise FileContentError if a file or stream starts with UTF-16 or UTF-32 text. Other binary data passes."""
+    for encoding, pattern in _WIDE_ENCODINGS.items():
+        if b"\0" in head and re.match(pattern.replace(b"@", rb"[\t\n\r -~]"), head[:4096], re.DOTALL):
+            raise FileContentError(errno.EILSEQ, f"the text is encoded as {encoding}; save it as UTF-8", name)
+
+
+def read_bytes(path: str | os.PathLike[str] | int, *, max_bytes: int = MAX_SETTINGS_BYTES) -> bytes:
+    """Read a file that may be binary, such as a key store. See `read_text`."""
+    with open(path, "rb", closefd=not isinstance(path, int)) as file:
+        data = file.read(max_bytes + 1)
+    if len(data) > max_bytes:
+        limit = f"{max_bytes >> 20} MiB" if max_bytes % (1 << 20) == 0 else f"{max_bytes} bytes"
+        raise FileContentError(errno.EFBIG, f"the file is larger than the limit of {limit}", _get_name(path))
+    return data
+
+
+def read_text(
+    path: str | os.PathLike[str] | int, *, max_bytes: int = MAX_SETTINGS_BYTES, encoding: str = "utf-8"
+) -> str:
+    """Read a file that a user saved. Drop a byte order mark, and translate CRLF and CR to LF.
+
+    Args:
+        path: A file or a pipe, or 0 for standard input.
+        encoding: "latin-1" for Java properties. A UTF-8 byte order mark overrides it.
+
+    Raises:
+        FileContentError: The file is too large, or is not text in this encoding.
+        OSError: The file cannot be read.
+    """
+    data, name = read_bytes(path, max_bytes=max_bytes), _get_name(path)
+    check_encoding(data, name)
+    if b"\0" in data:
+        raise FileContentError(
+            errno.EILSEQ, "the file has NUL bytes, so it is binary or UTF-16; save it as UTF-8", name
+        )
+    try:
+        text = data.decode("utf-8-sig" if data.startswith(codecs.BOM_UTF8) else encoding)
+    except UnicodeDecodeError as error:
+        line = len(error.object[: error.start + 1].splitlines())
+        cause = f"line {line} is in another encoding than UTF-8, such as Windows-1252; save the file as UTF-8"
+        raise FileContentError(errno.EILSEQ, cause, name) from None
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _get_name(path: str | os.PathLike[str] | int) -> str:
+    return "standard input" if isinstance(path, int) else os.fspath(path)
 
 
 def write_file(path: Path, text: str, mode: int = 0o600, *, owner: os.stat_result | None = None) -> Path:
