@@ -19,6 +19,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import redirect_stderr, redirect_stdout
 
 from odradek._extras import MissingExtra
 from odradek._platform import UNSUPPORTED_REASON
@@ -26,6 +27,7 @@ from odradek._version import VERSION
 from odradek.broker.tools.cli.commands import COMMANDS, COMPLETION_VARIABLE, find_command, format_help
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.imports import fast_import
+from odradek.broker.tools.cli.terminal import protect_terminal
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -39,6 +41,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     argv = list(sys.argv[1:] if arguments is None else arguments)
     _reopen_closed_streams()
+    with redirect_stdout(protect_terminal(sys.stdout)), redirect_stderr(protect_terminal(sys.stderr)):
+        return _run(argv)
+
+
+def _run(argv: list[str]) -> int:
     try:
         status = _dispatch(argv)
         sys.stdout.flush()

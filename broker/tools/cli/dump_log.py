@@ -10,7 +10,6 @@ import os
 import sys
 from argparse import Namespace
 from collections.abc import Sequence
-from io import TextIOWrapper
 
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
@@ -55,7 +54,7 @@ def run(arguments: Sequence[str]) -> int:
         index_sanity_check=options.index_sanity_check,
         max_bytes=None if options.max_bytes == _MAX_INT32 else options.max_bytes,
     )
-    if isinstance(sys.stdout, TextIOWrapper):
+    if hasattr(sys.stdout, "reconfigure"):
         sys.stdout.reconfigure(encoding="utf-8")
     with ProgressBar("reading", _total_size_bytes(paths)) as progress:
         on_progress = _ignore_progress if sys.stdout.isatty() else progress.advance

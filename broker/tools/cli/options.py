@@ -52,6 +52,7 @@ class CommandParser(argparse.ArgumentParser):
             formatter_class=_FixedWidthHelpFormatter,
             allow_abbrev=False,
         )
+        self.color = False  # Python 3.14 colours the help, and TerminalStream would escape the codes
         self._usage_error_status = usage_error_status
         self._verbs: tuple[str, ...] = ()
         self._name_option = ""

@@ -7,6 +7,8 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
+from odradek.broker.tools.cli.terminal import escape_controls
+
 
 def print_lines(lines: Iterable[str]) -> None:
     """Print each line followed by a newline."""
@@ -26,7 +28,9 @@ def print_json(value: Any) -> None:
 
 
 def write_stdout_bytes(data: bytes | bytearray) -> None:
-    """Write all bytes to stdout and flush. With PYTHONUNBUFFERED, this can take several writes."""
+    """Write all bytes to stdout and flush, escaped on a terminal. With PYTHONUNBUFFERED, this takes several writes."""
+    if sys.stdout.isatty():
+        data = escape_controls(data.decode(errors="backslashreplace")).encode()
     rest = memoryview(data)
     while rest:
         rest = rest[sys.stdout.buffer.write(rest) :]

@@ -36,7 +36,7 @@ class ProgressBar:
             self._bar = tqdm(
                 desc=label,
                 total=total,
-                file=stream,
+                file=getattr(stream, "unescaped", stream),
                 unit="",
                 unit_scale=True,
                 leave=False,
