@@ -6,6 +6,7 @@ docs/design/adr/0010-re2-for-client-patterns.md.
 
 from __future__ import annotations
 
+import re
 from functools import cache
 from typing import Any
 
@@ -14,6 +15,16 @@ DEFAULT_MAX_MEMORY_BYTES = 1024 * 1024
 
 class InvalidRegularExpression(Exception):
     """The pattern is not valid RE2 syntax or exceeds the memory limit."""
+
+
+def quote_names(expression: str) -> str:
+    """Escape the dots in each alternative that is a legal topic name, so that `a.b|c.*` does not match `a-b`."""
+    if "(" in expression:  # the alternatives may be only parts of a name
+        return expression
+    return "|".join(
+        part.replace(".", r"\.") if re.fullmatch(r"(?!\.\.?$)[\w.-]+", part, re.ASCII) else part
+        for part in expression.split("|")
+    )
 
 
 @cache

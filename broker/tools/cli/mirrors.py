@@ -33,6 +33,7 @@ from odradek.broker.tools.cli.output import print_json, print_lines, print_warni
 from odradek.broker.tools.cli.reset_offsets import parse_datetime_ms
 from odradek.broker.tools.cli.units import convert_units
 from odradek.config.mirror import split_truststore
+from odradek.config.regex import quote_names
 from odradek.config.validation import VALUE_MAX_BYTES
 from odradek.protocol.messages.alter_mirror import AlterMirrorResponse, MirrorOperation
 
@@ -102,11 +103,17 @@ def _create_parser() -> CommandParser:
     add("--source-config", metavar="FILE", help="client properties for the source, including bootstrap.servers")
     add(
         "--topics",
+        type=quote_names,
         metavar="REGEX",
         help="the topics to copy, such as 'a|b' or '.*'; also limits --pause, --resume, --recopy and --promote",
     )
-    add("--exclude-topics", metavar="REGEX", help="topics not to copy")
-    add("--groups", metavar="REGEX", help="the groups whose offsets are copied (default: all; '' for none)")
+    add("--exclude-topics", type=quote_names, metavar="REGEX", help="topics not to copy")
+    add(
+        "--groups",
+        type=quote_names,
+        metavar="REGEX",
+        help="the groups whose offsets are copied (default: all; '' for none)",
+    )
     add("--acls", action="store_true", help="also copy the ACLs of the topics and groups")
     add("--from-offset", type=int, metavar="OFFSET", help="start copying each partition at this offset")
     add("--from-datetime", metavar="DATETIME", help="start copying at this time (YYYY-MM-DDTHH:mm:ss, UTC by default)")

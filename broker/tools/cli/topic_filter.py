@@ -8,13 +8,14 @@ from argparse import Namespace
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import ClusterMetadata
 from odradek.broker.tools.cli.errors import CommandError
+from odradek.config.regex import quote_names
 
 
 class TopicFilter:
     """Matches entire topic names against a `--topic` option.
 
     Args:
-        text: Comma-separated regular expressions. None matches all topics.
+        text: Comma-separated topic names, which are literal, and regular expressions. None matches all topics.
 
     Raises:
         CommandError: The regular expression is invalid.
@@ -24,7 +25,7 @@ class TopicFilter:
 
         pattern = ".*" if text is None else text.strip().replace(",", "|").replace(" ", "").strip("\"'")
         try:
-            self._expression = re.compile(pattern)
+            self._expression = re.compile(quote_names(pattern))
         except re.error as error:
             raise CommandError(f"{text} is not a regular expression: {error}") from error
 
@@ -42,7 +43,7 @@ def filter_topics(cluster: ClusterMetadata, pattern: str | None, *, include_inte
 
 
 def resolve_topics(client: ClusterClient, options: Namespace) -> list[str]:
-    """Fetch the topics that `odradek topics` acts on. Positional names are literal, unlike --topic.
+    """Fetch the topics that `odradek topics` acts on. Only --topic can be a regular expression.
 
     Raises:
         CommandError: A name or pattern matches no topic, and --if-exists was not given.

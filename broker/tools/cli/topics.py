@@ -60,7 +60,7 @@ def run(arguments: Sequence[str]) -> int:
     if options.positional_names and action == "list":
         options.topic = ",".join(options.positional_names)
     if not options.positional_names and (action == "purge" or (action == "alter" and changes_configs)):
-        # Both can delete records. A pattern would also match internal topics, and the dot in a name any character.
+        # Both can delete records. A pattern would also match internal topics.
         options.positional_names = [options.topic]
     with open_client(options) as client:
         if action == "list":
@@ -85,7 +85,7 @@ def _build_parser() -> CommandParser:
     add(
         "--topic",
         metavar="TOPIC",
-        help="regular expression, unlike a positional TOPIC; a name with --create, --purge and config changes",
+        help="topic name or regular expression; only a name with --create, --purge and config changes",
     )
     add("--topic-id", metavar="ID", help="ID of the topic to describe")
     add("--partitions", type=int, metavar="N", help="number of partitions (default: the broker's num.partitions)")

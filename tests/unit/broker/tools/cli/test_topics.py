@@ -47,6 +47,20 @@ def test_filter_matches_entire_name(text, names):
     assert [name for name in ("a", "ab", "b.c") if topic_filter.matches(name)] == names
 
 
+@pytest.mark.parametrize(
+    ("text", "names"),
+    [
+        ("a.b", ["a.b"]),
+        ("a.b,c.*", ["a.b", "c-d"]),
+        ("c.d|a.b", ["a.b"]),
+        ("(a.b)", ["a.b", "a-b"]),
+        ("a[.-]b", ["a.b", "a-b"]),
+    ],
+)
+def test_topic_name_in_a_filter_is_literal(text, names):
+    assert list(filter(TopicFilter(text).matches, ("a.b", "a-b", "c-d"))) == names
+
+
 def test_invalid_regex_is_rejected():
     with pytest.raises(CommandError, match="is not a regular expression"):
         TopicFilter("(")
