@@ -73,7 +73,7 @@ def alter_credentials(
 
 def _build_upsertion(user: str, mechanism: str, text: str) -> ScramCredentialUpsertion:
     match = CREDENTIAL_PATTERN.fullmatch(text)
-    if match is None:
+    if match is None or re.search(r",\s*iterations=[0-9]+$", match[2]):  # it would become part of the password
         raise CommandError(f"Invalid credential property {mechanism}: expected [iterations=4096,password=…]")
     if not match[2]:  # the broker receives only a hash, so it cannot check this
         raise CommandError(f"The {mechanism} password must not be empty")

@@ -4,7 +4,7 @@ A command selects a named entity, the default entity or all entities of one type
 can select together are `users` and `clients`.
 
 Intentional differences from Kafka: errors are a single line on standard error, values may contain `=` without brackets,
-and entities are sorted by name.
+brackets inside a value are kept, and entities are sorted by name.
 """
 
 from __future__ import annotations
@@ -58,7 +58,9 @@ DEFAULT_ENTITY_FLAGS = {
 TYPES_WITH_DEFAULT_ENTITY = (CLIENTS, USERS, BROKERS, IPS)
 QUOTA_ENTITY_TYPES = (CLIENTS, USERS, IPS)
 
-OUTSIDE_BRACKETS_LOOKAHEAD = r"(?=[^\]]*(?:\[|$))"
+CONFIG_ENTRY = re.compile(r"([^,=]*)=(?:\s*\[\s*(.*?)\]\s*(?=,[\s,]*[\w.$-]+\s*=|[\s,]*\Z)|([^,]*))|[^,]+", re.DOTALL)
+"""A key with a value in brackets or a plain value, or else a malformed entry. A closing bracket ends the value only
+before the next key or at the end."""
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -131,6 +133,7 @@ def _build_parser() -> CommandParser:
         add(f"--{flag}", action="store_true", help=f"same as --entity-type {type_} --entity-default")
     add(
         "--add-config",
+        action="append",
         metavar="KEY=VALUE,...",
         help="configs to set; enclose list values in brackets, e.g. k1=v1,k2=[a,b]",
     )
@@ -205,25 +208,27 @@ def _parse_changes(options: Namespace, entities: list[ConfigEntity]) -> tuple[di
     keys_to_delete = [key.strip() for keys in options.delete_config for key in keys.split(",") if key.strip()]
     if options.add_config is None and options.add_config_file is None and not keys_to_delete:
         _fail("At least one of --add-config, --add-config-file, or --delete-config must be specified with --alter")
-    configs = read_property_file(options.add_config_file) | parse_configs(options.add_config or "")
+    configs = read_property_file(options.add_config_file)
+    for text in options.add_config or ():
+        configs |= parse_configs(text)
     return convert_units(configs), keys_to_delete
 
 
 def parse_configs(text: str) -> dict[str, str]:
-    """Parse `a=1,b=[2,3]`. Brackets group values that contain commas, and are removed.
+    """Parse `a=1,b=[2,3]`. Brackets group values that contain commas. Only the enclosing pair is removed.
 
     Raises:
         CommandError: An entry is not of the form key=value.
     """
     configs = {}
-    for part in filter(None, re.split(f",{OUTSIDE_BRACKETS_LOOKAHEAD}", text)):
-        key, equals, value = part.partition("=")
-        if not equals or not key.strip():
+    for entry in CONFIG_ENTRY.finditer(text):
+        key, bracketed, plain = entry.groups()
+        if not (key and key.strip()):
             _fail(
                 "Invalid entity config: all configs to be added must be in the format "
                 '"key=val" or "key=[val1,val2]" to group values which contain commas.'
             )
-        configs[key.strip()] = re.sub(r"[\[\]]", "", value).strip()
+        configs[key.strip()] = plain.strip() if bracketed is None else bracketed
     return configs
 
 

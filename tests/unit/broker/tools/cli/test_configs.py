@@ -22,6 +22,12 @@ from tests.support.clients import cli
         (" a = 1 , b=", {"a": "1", "b": ""}),
         ("s=[iterations=8192,password=x]", {"s": "iterations=8192,password=x"}),
         ("a=b=c", {"a": "b=c"}),
+        ("a=[], b = [1, 2] ,", {"a": "", "b": "1, 2"}),
+        ("listeners=A://[::1]:9092,b=[x=[a-z]+,y]", {"listeners": "A://[::1]:9092", "b": "x=[a-z]+,y"}),
+        *(
+            (f"s=[password={password}],t=[password={password}]", dict.fromkeys("st", f"password={password}"))
+            for password in ("p[1]x", "[p]", "p]", "[p", "p],x", "p,[x", " p ")
+        ),
     ],
 )
 def test_brackets_group_values(text, configs):
