@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import csv
+import io
+import re
 import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from odradek._files import MAX_DOCUMENT_BYTES, read_text
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import ResponseError, UnknownPartitionError
@@ -38,6 +41,9 @@ CONSUMER_RESET_SCENARIOS = (
     "from_file",
 )
 """The scenarios for groups that commit offsets."""
+CSV_COLUMNS = ("group", "topic", "partition", "offset")
+CSV_TITLES = r"sep=.?|([^,]*group[^,]*,)?topic[^,]*,partition[^,]*,[^,]*offset[^,]*"
+"""Matches Excel's separator line, and a row of titles if the columns are in the right order."""
 
 PartitionOffsets = dict[TopicPartition, int]
 ResetPlans = dict[str, PartitionOffsets]
@@ -129,10 +135,11 @@ class OffsetResetPlanner:
         }
         planned = {tp: reset.plan(tp, committed.get(tp), listed) for tp, reset in resets.items()}
         for tp, (offset, requested) in planned.items():
-            if requested is None and not options.json:
+            if requested is None:
                 warning = f"Partition {tp.partition} from topic {tp.topic} is empty"
-                print_lines(["", f"Warn: {warning}. Falling back to latest known offset."])
-            elif requested is not None and requested != offset:
+                stream = sys.stderr if options.json or options.export else sys.stdout
+                print(f"\nWarn: {warning}. Falling back to latest known offset.", file=stream)
+            elif requested != offset:
                 comparison = "higher than latest" if requested > offset else "lower than earliest"
                 warning = f"New offset ({requested}) is {comparison} offset for topic partition {tp}"
                 print(f"WARN: {warning}. Value will be set to {offset}", file=sys.stderr)
@@ -207,22 +214,46 @@ def _parse_partition_list(argument: str, indexes: str, topic: str) -> list[Topic
 def read_reset_plans(path: str, group_ids: list[str]) -> ResetPlans:
     """Parse a CSV file of `[group,]topic,partition,offset` lines.
 
-    A line may omit the group if `group_ids`, the values of --group, has exactly one element.
+    The lines may omit the group if `group_ids`, the values of --group, has exactly one element. As in a spreadsheet's
+    export, the separator may be a semicolon or a tab, and there may be column titles and empty rows.
+
+    Raises:
+        CommandError: The file is unreadable or has an invalid line.
     """
-    plans: ResetPlans = {}
     try:
-        with open(path, newline="", encoding="utf-8") as file:
-            for row in filter(None, csv.reader(file, skipinitialspace=True)):
-                if len(row) == 3 and len(group_ids) == 1:
-                    row = [group_ids[0], *row]
-                group_id, topic, partition, offset = row
-                plans.setdefault(group_id, {})[TopicPartition(topic, int(partition))] = int(offset)
-    except (OSError, ValueError) as error:
-        reason = (
-            error.strerror if isinstance(error, OSError) else "expected [group,]topic,partition,offset on each line"
-        )
-        raise CommandError(f"Cannot read {path}: {reason}") from error
+        text = read_text(path, max_bytes=MAX_DOCUMENT_BYTES)
+    except OSError as error:
+        raise CommandError(f"Cannot read {path}: {error.strerror}") from error
+    separator = re.search(r'([,;\t])[ "]*[0-9]+[ "]*\1[ "]*-?[0-9]+[ ",;\t]*$', text, re.MULTILINE)
+    reader = csv.reader(io.StringIO(text), delimiter=separator[1] if separator else ",", skipinitialspace=True)
+    plans: ResetPlans = {}
+    column_counts: tuple[int, ...] = (3, 4) if len(group_ids) == 1 else (4,)
+    line_number = 1
+    try:
+        for row in reader:
+            while row and not row[-1].strip():
+                row.pop()
+            if row and not re.fullmatch(CSV_TITLES, ",".join(row), re.IGNORECASE):
+                group_id, partition, offset = _parse_row(row, column_counts, group_ids)
+                if plans.setdefault(group_id, {}).setdefault(partition, offset) != offset:
+                    raise ValueError(f"an earlier line has another offset for {partition}")
+                column_counts = (len(row),)  # otherwise an offset such as 1,234 would turn the topic into a group
+            line_number = reader.line_num + 1
+    except (csv.Error, ValueError) as error:
+        raise CommandError(f"Cannot read {path}: line {line_number}: {error}") from error
     return plans
+
+
+def _parse_row(row: list[str], column_counts: tuple[int, ...], group_ids: list[str]) -> tuple[str, TopicPartition, int]:
+    if len(row) not in column_counts:
+        expected = " or ".join(",".join(CSV_COLUMNS[-count:]) for count in column_counts)
+        hint = "; lines without a group need exactly one --group" if len(row) == 3 and len(group_ids) != 1 else ""
+        raise ValueError(f"expected {expected}, but found {','.join(row)[:80]!r}{hint}")
+    topic, partition, offset = (cell.strip() for cell in row[-3:])
+    for name, cell in (("partition", partition), ("offset", offset)):
+        if not re.fullmatch("-?[0-9]{1,19}", cell):
+            raise ValueError(f"the {name} {cell[:80]!r} is not a whole number")
+    return row[0] if len(row) == 4 else group_ids[0], TopicPartition(topic, int(partition)), int(offset)
 
 
 def show_resets(plans: ResetPlans, options: Namespace) -> None:
@@ -232,11 +263,11 @@ def show_resets(plans: ResetPlans, options: Namespace) -> None:
         for group, (topic, index), offset in rows:
             print_json({"group": group, "topic": topic, "partition": index, "newOffset": offset})
     elif options.export:
-        include_group_column = len(options.group) != 1
-        print_lines(
-            f"{group + ',' if include_group_column else ''}{topic},{index},{offset}"
-            for group, (topic, index), offset in rows
-        )
+        first_column = 1 if len(options.group) == 1 else 0
+        # The reader skips unquoted spaces at the start of a name.
+        quoting = csv.QUOTE_NONNUMERIC if any(group.startswith(" ") for group in plans) else csv.QUOTE_MINIMAL
+        writer = csv.writer(sys.stdout, lineterminator="\n", quoting=quoting)
+        writer.writerows((group, *partition, offset)[first_column:] for group, partition, offset in rows)
         print_lines([""])
     else:
         columns = (Column("GROUP", 15), Column("TOPIC", 15), Column("PARTITION", 10), Column("NEW-OFFSET"))
