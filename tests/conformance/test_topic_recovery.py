@@ -21,8 +21,9 @@ CONSUME_PAYMENTS = f"{ADMIN}; echo $$ > consumer.pid; exec odradek consume payme
 DESCRIBE_STATE = "odradek groups --describe --group billing --state"
 PREPARE = """
 odradek users create shop --produce orders --consume orders --consume payments --group billing
-odradek topics create orders --partitions 2 --config max.message.bytes=123456
+odradek topics create orders --partitions 2 --config max.message.bytes=123456 --config retention.ms=-1
 odradek produce orders --json < orders.json
+odradek configs alter --topic orders --delete-config retention.ms
 odradek delete-records --offset-json-file deletion.json
 odradek groups --reset-offsets --group billing --topic orders --to-offset 7 --execute
 odradek groups --reset-offsets --group audit --topic orders --to-offset 9 --execute
@@ -67,7 +68,12 @@ def test_recover_one_deleted_topic(tmp_path: Path) -> None:
             assert "billing" not in terminal.run(variables, recopy)
             terminal.run(variables, keep, promote)
 
-        terminal.run(ADMIN, "odradek produce expired --json --partition 0 < orders.json")
+        terminal.run(
+            ADMIN,
+            "odradek topics create expired --config retention.ms=-1",
+            "odradek produce expired --json --partition 0 < orders.json",
+            "odradek configs alter --topic expired --delete-config retention.ms",
+        )
         earliest = "odradek get-offsets --topic expired --time earliest"
         eventually(lambda: terminal.run(ADMIN, earliest) == "expired:0:20\n", timeout_s=60)  # retention has run
         assert terminal.run(ADMIN, READ_ORDERS) == original

@@ -214,8 +214,8 @@ def test_end_of_transactional_partition(broker: EmbeddedBroker, unique: str):
         producer.produce(unique, value)
         producer.flush()
         finish()
-        assert run(f"consume {unique} -e -o -1").split() == [value]
-    assert run(f"consume {unique} -e --last 1 --isolation-level read_committed") == "committed\n"
+        assert run(f"consume {unique} -e -o -1 --isolation-level read_uncommitted").split() == [value]
+    assert run(f"consume {unique} -e --last 1") == "committed\n"
 
 
 def test_end_of_compacted_partition(broker: EmbeddedBroker, unique: str):

@@ -125,13 +125,6 @@ def test_lines_with_keys_and_headers(bootstrap: str, topic: str, shared_broker: 
     assert found[0].headers == (("h", b"1"), ("i", None))
 
 
-def not_scheduled_warning(topic: str) -> str:
-    return (
-        f"odradek: topic {topic} does not have delivery.mode=scheduled, so its records are visible immediately, "
-        "or rejected if the delay exceeds message.timestamp.after.max.ms\n"
-    )
-
-
 @pytest.mark.parametrize(
     ("delay", "is_stamped"),
     [
@@ -144,12 +137,13 @@ def not_scheduled_warning(topic: str) -> str:
 def test_delay_option_shifts_timestamps(
     bootstrap: str, topic: str, shared_broker: BrokerProcess, delay: str, is_stamped: Callable[[int, int, int], bool]
 ) -> None:
-    any_time = f"message.timestamp.after.max.ms={(1 << 63) - 1}"
+    any_time = "delivery.mode=scheduled,delivery.max.delay.ms=-1"
     cli.run("configs", "--alter", "--topic", topic, "--add-config", any_time, bootstrap=bootstrap)
     before = int(time.time() * 1000)
     result = produce(bootstrap, b"a\nb\n", "--topic", topic, "--delay-ms", delay, "--batch-size", "1")
     after = int(time.time() * 1000)
-    assert (result.returncode, result.stderr.decode()) == (0, not_scheduled_warning(topic))
+    assert (result.returncode, result.stderr.decode()) == (0, "")
+    cli.run("configs", "--alter", "--topic", topic, "--delete-config", "delivery.mode", bootstrap=bootstrap)
     with RawClient((shared_broker.host, shared_broker.port)) as client:
         timestamps = [
             parse_header(data, position).max_timestamp
@@ -161,14 +155,13 @@ def test_delay_option_shifts_timestamps(
 
 
 def test_rejected_delay_is_explained(bootstrap: str, topic: str) -> None:
-    """The output includes both the broker's record error and a hint about delivery.mode."""
+    cli.run(
+        "topics", "alter", topic, "-c", "delivery.mode=scheduled", "-c", "delivery.max.delay.ms=1h", bootstrap=bootstrap
+    )
     result = produce(bootstrap, b"a\n", "--topic", topic, "--delay-ms", "7200000")
-    hint, reason = result.stderr.decode().splitlines(keepends=True)
-    assert (result.returncode, hint) == (1, not_scheduled_warning(topic))
+    assert result.returncode == 1
     assert re.fullmatch(
-        r"odradek: 1 of 1 records were not sent: One or more records have been rejected due to invalid timestamp: "
-        r"Timestamp \d+ is out of range\. It should be within \[-?\d+, \d+\] \(line number 1\).*\n",
-        reason,
+        r"odradek: 1 of 1 records were not sent: .*delay.*\(line number 1\).*\n", result.stderr.decode()
     )
 
 

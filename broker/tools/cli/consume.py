@@ -2,6 +2,9 @@
 
 Records are formatted as by Kafka's DefaultMessageFormatter, or as JSON Lines. With `--group`, the command joins the
 group and commits the offsets of the records it has written. Ctrl-C and SIGTERM trigger a graceful shutdown.
+
+The default isolation level is read_committed with `--json`, `--exit-at-end` or a positional topic, so that a copy never
+commits aborted records. A command line that Kafka's script accepts keeps Kafka's default.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from odradek.broker.client.consumer import (
     parse_reset_strategy,
 )
 from odradek.broker.client.errors import ClientError
+from odradek.broker.client.offsets import list_offsets
 from odradek.broker.client.record_json import TIMESTAMP_TYPE_NAMES, format_json
 from odradek.broker.client.requests import READ_COMMITTED, READ_UNCOMMITTED
 from odradek.broker.schemas.formats.framing import find_schema
@@ -43,11 +47,11 @@ from odradek.broker.tools.cli.client_options import (
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.filter_options import MessageFilter, add_filter_options, create_filter
 from odradek.broker.tools.cli.options import CommandParser, has_option, parse_key_values, parse_non_negative_int
-from odradek.broker.tools.cli.output import print_warning, write_stdout_bytes
+from odradek.broker.tools.cli.output import format_names, print_warning, write_stdout_bytes
 from odradek.broker.tools.cli.schema_options import add_registry_option, format_reason, open_codec
 from odradek.broker.tools.cli.units import parse_short_duration_ms
 from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_ms
-from odradek.config.regex import InvalidRegularExpression, compile_pattern
+from odradek.config.regex import InvalidRegularExpression, compile_pattern, quote_names
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.protocol.records.schema_id import guess_schema_id
@@ -278,7 +282,12 @@ def build_parser() -> CommandParser:
         metavar="TOPIC",
         help="topic to consume from; unlike a positional TOPIC, starts at the end by default",
     )
-    add("--include", metavar="REGEX", help="consume from all topics that match this regular expression (RE2 syntax)")
+    add(
+        "--include",
+        type=quote_names,
+        metavar="REGEX",
+        help="consume from all topics that match this regular expression (RE2 syntax); a topic name is literal",
+    )
     add("--partition", type=int, metavar="PARTITION", help="partition to consume from")
     add(
         "--offset",
@@ -296,7 +305,8 @@ def build_parser() -> CommandParser:
     add(
         "--isolation-level",
         choices=ISOLATION_LEVELS,
-        help="read_committed excludes open and aborted transactions (default: read_uncommitted)",
+        help="read_committed excludes open and aborted transactions, and is the default with --json, -e or a "
+        "positional TOPIC",
     )
     add(
         "--formatter",
@@ -410,7 +420,10 @@ def _parse_time_ms(parser: CommandParser, text: str) -> int:
 
 
 def _resolve_isolation_level(options: Namespace, properties: Mapping[str, str]) -> int:
-    name = options.isolation_level or properties.get("isolation.level", "read_uncommitted")
+    default = (
+        "read_committed" if options.json or options.exit_at_end or options.positional_names else "read_uncommitted"
+    )
+    name = options.isolation_level or properties.get("isolation.level", default)
     if name not in ISOLATION_LEVELS:
         raise CommandError(
             f"Invalid value {name[:80]} for configuration isolation.level: expected {' or '.join(ISOLATION_LEVELS)}"
@@ -565,14 +578,31 @@ def _create_consumer(client: ClusterClient, options: Namespace, config: ConsoleC
         "auto_commit": config.auto_commit,
         "on_disconnect": lambda failure: print(f"odradek: {failure.message}; retrying", file=sys.stderr),
     }
-    partition_source: PartitionSource
-    if options.partition is not None:
-        partition_source = ManualAssignment(TopicPartition(options.topic, options.partition))
-    else:
-        partition_source = TopicSubscription(client, options.topic, _compile_topic_filter(options.include))
+    if options.exit_at_end and config.isolation_level == READ_COMMITTED:
+        _report_open_transactions(client, _create_partition_source(client, options).poll_assignment() or [])
     if config.group_id is not None:
         kwargs["membership"] = MembershipManager(client, config.group_id, topic=options.topic, regex=options.include)
-    return SimpleConsumer(client, partition_source, config.start_position, **kwargs)
+    return SimpleConsumer(client, _create_partition_source(client, options), config.start_position, **kwargs)
+
+
+def _create_partition_source(client: ClusterClient, options: Namespace) -> PartitionSource:
+    if options.partition is not None:
+        return ManualAssignment(TopicPartition(options.topic, options.partition))
+    return TopicSubscription(client, options.topic, _compile_topic_filter(options.include))
+
+
+def _report_open_transactions(client: ClusterClient, partitions: list[TopicPartition]) -> None:
+    """Name the partitions in which --exit-at-end stops at an open transaction, which also hides later records."""
+    # The high watermarks come first, so that new records are not mistaken for a transaction.
+    ends = list_offsets(client, partitions, LATEST, wait_if_offline=False)
+    stable = list_offsets(client, partitions, LATEST, isolation_level=READ_COMMITTED, wait_if_offline=False)
+    blocked = [
+        f"{partition} at offset {offset}"
+        for partition, (error, offset) in sorted(stable.items())
+        if error is None and offset is not None and offset < (ends[partition][1] or 0)
+    ]
+    if blocked:
+        print_warning(f"the output ends at an open transaction in {format_names(blocked, 5)}, before any later records")
 
 
 def _require_partition(client: ClusterClient, topic: str, partition: int) -> None:

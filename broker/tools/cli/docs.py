@@ -23,6 +23,8 @@ Options and output follow Kafka's scripts. These are the main differences:
 - Errors, including partial failures, cause status 1.
 - An unreachable broker fails a command immediately, unless you set `ODRADEK_WAIT_FOR_BROKER=1`.
 - `consume --group` uses the KIP-848 protocol, and converts a classic group that it joins.
+- A topic name is literal where a pattern is allowed, so `orders.eu` does not match `orders-eu`.
+- `consume` defaults to `read_committed` with `--json`, `-e` or a positional topic.
 - `topics --alter` applies `--config` and `--delete-config`.
 - Custom Java classes, Kerberos and delegation tokens are not supported.
 
@@ -40,17 +42,26 @@ Broker and client properties files and environment variables need plain numbers,
 ## Copy records as JSON
 
 ```sh
-odradek consume orders -e --json --isolation-level read_committed | odradek produce orders-copy --json
+odradek consume orders -e --json | odradek produce orders-copy --json
 ```
 
-This preserves keys, values, headers, timestamps and, if the target has enough of them, partitions. Retention applies to
-the original timestamps. In your own input, only `value` is required:
+This preserves keys, values, headers, timestamps and, if the target has enough of them, partitions. It copies what a
+`read_committed` consumer sees, and names any open transaction at which it ends. To add aborted and open
+transactions, pass `--isolation-level read_uncommitted`.
+
+`produce` stops at the first record that is older than the target's `retention.ms`. Raise that setting, or pass
+`--reset-timestamps`. This check and that of `--delay-ms` need the `DescribeConfigs` permission on the topic.
+
+In your own input, only `value` is required:
 
 ```json
 {"key": "id-1", "value": {"base64": "/w=="}, "headers": [["source", "shell"]], "partition": 0}
 ```
 
-`produce` continues after a batch that the broker rejects, unless you pass `--sync`.
+`produce` continues after a batch that the broker rejects, unless you pass `--sync`. The limit for a line is 64 MiB.
+A UTF-8 byte order mark is dropped, and UTF-16 text is refused. Other bytes are sent unchanged.
+
+On a terminal, all commands show control characters as escapes, such as `\\x1b`. A pipe or file gets the original bytes.
 
 ## TLS and SASL
 

@@ -7,10 +7,12 @@ Intentional differences from Kafka:
 - The exit status is 1 if any record could not be delivered.
 - If the topic does not exist and is not auto-created, the command fails after 10 s instead of 60 s.
 - `--delay-ms` sets future timestamps. With `delivery.mode=scheduled`, records become visible at that time.
+- A UTF-8 byte order mark is dropped, and UTF-16 text is refused.
 """
 
 from __future__ import annotations
 
+import codecs
 import json
 import os
 import re
@@ -18,14 +20,17 @@ import select
 import sys
 from argparse import SUPPRESS, Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING
 
+from odradek._files import FileContentError, check_encoding
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig
-from odradek.broker.client.errors import ClientError
+from odradek.broker.client.errors import raise_for_error
 from odradek.broker.client.producer import Headers, ProducerRecord, TopicProducer, TopicProducerConfig
 from odradek.broker.client.record_json import DATA_FIELDS, ParsedRecord, parse_json, record_from_json
 from odradek.broker.client.requests import ACKS_ALL, TOPIC_RESOURCE, build_describe_configs
+from odradek.broker.client.retention import find_max_age_ms
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.tools.cli.client_options import (
     add_connection_options,
@@ -35,17 +40,18 @@ from odradek.broker.tools.cli.client_options import (
 )
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
-from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.cli.output import print_json, print_warning
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.schema_options import add_encoding_options, create_encoders, format_reason, open_codec
+from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.compression import CompressionType
 
 if TYPE_CHECKING:
     from odradek.broker.schemas.blocking import SchemaCodec
 
 MAX_TIMESTAMP_MS = (1 << 63) - 1
-DELIVERY_MODE_CONFIG = "delivery.mode"
-TIMESTAMP_AFTER_MAX_CONFIG = "message.timestamp.after.max.ms"
+DAY_MS = 86_400_000
+DEFAULT_RETENTION_MS = 7 * DAY_MS
 
 MAX_LINE_BYTES = 64 << 20
 """Bounds memory use for input without line breaks. Valid records are much smaller."""
@@ -71,23 +77,67 @@ def create_shifted_clock(now_ms: Callable[[], int], delay_text: str) -> Callable
     return lambda: min(now_ms() + delay_ms, MAX_TIMESTAMP_MS)
 
 
-def warn_if_not_scheduled(client: ClusterClient, topic: str) -> None:
-    """Warn if --delay-ms was used on a topic without `delivery.mode=scheduled`.
+class TargetTopic:
+    """Refuses records that a topic would deliver too early, or delete immediately.
 
-    Such a topic normally accepts records with future timestamps and delivers them immediately. Without the warning, the
-    user would not notice that the delay had no effect.
+    A user who may not describe the topic's configs can still produce, and gets a warning.
     """
-    try:
-        response = client.request(build_describe_configs(TOPIC_RESOURCE, [topic], keys=[DELIVERY_MODE_CONFIG]))
-    except ClientError:
-        return  # the warning is optional, so a failed lookup must not fail the command
-    modes = [config.value for result in response.results if not result.error_code for config in result.configs]
-    if modes != ["scheduled"]:
-        print(
-            f"odradek: topic {topic} does not have {DELIVERY_MODE_CONFIG}=scheduled, so its records are visible "
-            f"immediately, or rejected if the delay exceeds {TIMESTAMP_AFTER_MAX_CONFIG}",
-            file=sys.stderr,
+
+    def __init__(self, client: ClusterClient, topic: str, config: TopicProducerConfig) -> None:
+        self._client, self._topic, self._config = client, topic, config
+        self._has_warned = False
+
+    def check_scheduled(self) -> None:
+        """Raise CommandError unless the topic delays records. The topic is not created."""
+        configs = self._describe(timeout_s=0)
+        if configs is None:
+            self._warn("the records are delayed only if it has delivery.mode=scheduled")
+        elif configs.get("delivery.mode") != "scheduled":
+            command = f"odradek topics {'alter' if configs else 'create'} {self._topic} -c delivery.mode=scheduled"
+            raise CommandError(
+                f"--delay-ms needs a topic with scheduled delivery, so nothing was sent: run `{command}`"
+            )
+
+    def check_retained(self, timestamp_ms: int, line_number: int) -> None:
+        """Raise CommandError if retention would delete a record immediately. The topic must have been created."""
+        age_ms = self._config.now_ms() - timestamp_ms
+        if timestamp_ms < 0 or self._max_age_ms is None or age_ms <= self._max_age_ms:
+            return
+        age = f"record on line number {line_number} is {age_ms / DAY_MS:.1f} days old"
+        if self._configs is None:
+            self._warn(f"the {age}, and is deleted immediately unless retention.ms is longer")
+            return
+        raise CommandError(
+            f"The {age}, so topic {self._topic} would delete it (retention.ms={self._max_age_ms}). Run `odradek topics "
+            f"alter {self._topic} -c retention.ms=-1` to keep old records, or add --reset-timestamps"
         )
+
+    @cached_property
+    def _configs(self) -> dict[str, str] | None:
+        return self._describe(self._config.max_block_s)  # this broker may not know a new topic yet
+
+    @cached_property
+    def _max_age_ms(self) -> int | None:
+        return DEFAULT_RETENTION_MS if self._configs is None else find_max_age_ms(self._configs.get)
+
+    def _describe(self, timeout_s: float) -> dict[str, str] | None:
+        """Return the topic's configs, which are empty if it does not exist in time. Return None if access is denied."""
+        backoff = self._client.new_backoff(timeout_s)
+        while True:
+            [result] = self._client.request_results(build_describe_configs(TOPIC_RESOURCE, [self._topic]), "results")
+            if result.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+                return None
+            if result.error_code != ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+                raise_for_error(result.error_code, result.error_message)
+                return {config.name: config.value for config in result.configs}
+            if not backoff.can_retry():
+                return {}
+            backoff.sleep()
+
+    def _warn(self, risk: str) -> None:
+        if not self._has_warned:
+            print_warning(f"cannot check topic {self._topic} without the DescribeConfigs permission: {risk}")
+        self._has_warned = True
 
 
 class LineMessageReader:
@@ -240,21 +290,34 @@ def read_lines(read_chunk: Callable[[], bytes]) -> Iterator[list[bytes]]:
 
     As in Java, a line ends with LF, CRLF or CR. The terminator is removed.
     """
-    partial_line = b""
-    while chunk := read_chunk():
-        if b"\r" in chunk or partial_line.endswith(b"\r"):
-            ends_with_cr = chunk.endswith(b"\r")  # a CRLF may be split across chunks
-            text = partial_line + (chunk[:-1] if ends_with_cr else chunk)
-            lines = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n")
-            partial_line = lines.pop() + (b"\r" if ends_with_cr else b"")
-        else:
-            lines = (partial_line + chunk).split(b"\n")
-            partial_line = lines.pop()
+    partial_line, follows_cr = bytearray(), False
+    for chunk in _read_chunks(read_chunk):
+        text = chunk.removeprefix(b"\n") if follows_cr else chunk  # a CRLF may be split across chunks
+        follows_cr = chunk.endswith(b"\r")
+        lines = text.splitlines()
+        rest = lines.pop() if lines and not text.endswith((b"\n", b"\r")) else b""
+        if lines and partial_line:
+            lines[0], partial_line = bytes(partial_line + lines[0]), bytearray()
+        partial_line += rest
         if len(partial_line) > MAX_LINE_BYTES:
-            raise CommandError(f"input line is longer than {MAX_LINE_BYTES} bytes")
+            raise CommandError(f"An input line is longer than the limit of {MAX_LINE_BYTES >> 20} MiB")
         yield lines
     if partial_line:
-        yield [partial_line.removesuffix(b"\r")]
+        yield [bytes(partial_line)]
+
+
+def _read_chunks(read_chunk: Callable[[], bytes]) -> Iterator[bytes]:
+    """Yield the input without a UTF-8 byte order mark. Raise CommandError if it is UTF-16 or UTF-32 text."""
+    head = chunk = read_chunk()
+    while chunk and len(head) < 8 and not head.isascii() and b"\n" not in head:  # a mark may arrive by itself
+        head += (chunk := read_chunk())
+    try:
+        check_encoding(head, "standard input")
+    except FileContentError as error:
+        raise CommandError(f"{error}, or pass binary records as Base64 with --json") from None
+    yield head.removeprefix(codecs.BOM_UTF8)
+    if chunk:
+        yield from iter(read_chunk, b"")
 
 
 def _is_true(properties: Mapping[str, str], name: str) -> bool:
@@ -272,6 +335,8 @@ def run(arguments: Sequence[str]) -> int:
     check_required(parser, options, "topic")
     if options.line_reader not in (None, *LINE_READER_CLASSES):
         raise CommandError(f"--line-reader {options.line_reader} is not supported: only LineMessageReader is available")
+    if options.reset_timestamps and options.delay_ms is None:
+        options.delay_ms = "0"
     properties = _producer_properties(options)
     config = _build_producer_config(options, properties)
     reader_properties = _reader_properties(options)
@@ -282,16 +347,17 @@ def run(arguments: Sequence[str]) -> int:
             reader = JsonMessageReader(parser, options, codec)
         elif encoders := create_encoders(parser, options, codec):
             reader = SchemaMessageReader(reader_properties, encoders)
+        target = TargetTopic(client, options.topic, config)
+        if options.delay_ms is not None and parse_non_negative_int(options.delay_ms):
+            target.check_scheduled()
         producer = TopicProducer(client, options.topic, config)
         if not ANY_PARTITION <= (options.partition or 0) < producer.partition_count:
             raise CommandError(f"Topic {options.topic} has no partition {options.partition}")
         try:
-            _produce_from_stdin(producer, reader, options)
+            _produce_from_stdin(producer, target, reader, options)
         except CommandError as error:
             failed = f"; {_format_failures(producer)}" if producer.failed_count else ""
             raise CommandError(f"{error.message}; records already written: {producer.sent_count}{failed}") from None
-        if options.delay_ms is not None:
-            warn_if_not_scheduled(client, options.topic)
     if options.json:
         print_json({"topic": options.topic, "sent": producer.sent_count, "failed": producer.failed_count})
     if producer.failed_count:
@@ -344,8 +410,9 @@ def _build_parser() -> CommandParser:
     add(
         "--delay-ms",
         metavar="MS",
-        help="set record timestamps MS milliseconds in the future, for topics with delivery.mode=scheduled",
+        help="set record timestamps MS milliseconds in the future; needs a topic with delivery.mode=scheduled",
     )
+    add("--reset-timestamps", action="store_true", help="use the current time instead of the timestamps of JSON input")
     add("--request-required-acks", metavar="ACKS", help="required acknowledgements: all (-1), 1 or 0 (default: all)")
     add(
         "--batch-size",
@@ -443,7 +510,7 @@ def _int_property(properties: Mapping[str, str], name: str, default: int) -> int
 
 
 def _produce_from_stdin(
-    producer: TopicProducer, reader: LineMessageReader | JsonMessageReader, options: Namespace
+    producer: TopicProducer, target: TargetTopic, reader: LineMessageReader | JsonMessageReader, options: Namespace
 ) -> None:
     """Produce until end of input. Buffered records are flushed even after an error or Ctrl-C."""
     read, has_pending_input = _open_stdin()
@@ -453,7 +520,7 @@ def _produce_from_stdin(
             for lines in read_lines(read):
                 for record in reader.read_records(lines):
                     if has_overrides:
-                        _send_with_overrides(producer, options, *record, line_number=reader.line_number)
+                        _send_with_overrides(producer, target, options, *record, line_number=reader.line_number)
                     else:
                         producer.send(*record, line_number=reader.line_number)
                     if options.sync:
@@ -469,6 +536,7 @@ def _produce_from_stdin(
 
 def _send_with_overrides(
     producer: TopicProducer,
+    target: TargetTopic,
     options: Namespace,
     key: bytes | None,
     value: bytes | None,
@@ -479,6 +547,8 @@ def _send_with_overrides(
     line_number: int,
 ) -> None:
     """Send a record after applying --key, --header, --delay-ms and --partition."""
+    if timestamp_ms is not None and options.delay_ms is None:
+        target.check_retained(timestamp_ms, line_number)
     if options.partition is not None:
         partition = None if options.partition == ANY_PARTITION else options.partition
     producer.send(

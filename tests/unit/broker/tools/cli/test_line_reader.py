@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import io
+import time
+from functools import partial
+
 import pytest
 
 from odradek.broker.tools.cli.errors import CommandError
@@ -66,6 +70,32 @@ def test_line_terminators_match_java_for_any_chunk_size(size):
     read = iter([*chunks, b""])
     lines = [line for chunk_lines in read_lines(lambda: next(read)) for line in chunk_lines]
     assert lines == [b"a", b"b", b"c", b"d", b"", b"", b"e", b"", b"last"]
+
+
+@pytest.mark.parametrize("size", [1, 2, 100])
+def test_only_a_leading_byte_order_mark_is_dropped(size):
+    read = partial(io.BytesIO("\ufeffk\tv\r\n\ufeffx".encode()).read, size)
+    assert [line for lines in read_lines(read) for line in lines] == [b"k\tv", "\ufeffx".encode()]
+
+
+@pytest.mark.parametrize("size", [1, 100])
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le"])
+def test_wide_encoding_is_refused_before_the_first_line(encoding, size):
+    read = partial(io.BytesIO("\ufeffone\r\ntwo\r\n".encode(encoding)).read, size)
+    with pytest.raises(CommandError, match=encoding[:6].upper()):
+        next(read_lines(read))
+
+
+@pytest.mark.parametrize("line", [b"\xff\xfe\x00\x01\x80", b"\0\0\0\0\x01\x02a", b"caf\xe9", b"\xef\xbb", b"\xff"])
+def test_binary_lines_are_unchanged(line):
+    assert [each for lines in read_lines(partial(io.BytesIO(line).read, 100)) for each in lines] == [line]
+
+
+def test_endless_line_is_refused_quickly():
+    start_s = time.process_time()
+    with pytest.raises(CommandError, match="64 MiB"):
+        list(read_lines(lambda: b"x" * (64 << 10)))
+    assert time.process_time() - start_s < 3
 
 
 @pytest.mark.parametrize(("text", "lines"), [(b"", []), (b"\n", [b""]), (b"a\n", [b"a"]), (b"a\r", [b"a"])])
