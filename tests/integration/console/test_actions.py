@@ -62,6 +62,8 @@ def test_create_configure_produce_and_delete(deployment: Deployment, user_page: 
     page.get_by_role("link", name="Produce", exact=True).click()
     submit(page, "Produce record", key="k", value=f"\n{MARKUP}\n", headers="trace: a:b", partition="2")
     expect(page.get_by_label("Partition", exact=True)).to_have_attribute("aria-invalid", "true")
+    submit(page, "Produce record", partition="0", timestamp="2020-01-01 00:00")
+    expect(page.get_by_role("alert")).to_contain_text("retention.ms")
     earlier = datetime.now(UTC).replace(minute=0, second=0, microsecond=0)  # within the retention time
     submit(page, "Produce record", partition="0", timestamp=f"{earlier:%Y-%m-%d %H:%M}")
     expect(page.get_by_role("link", name="View the record")).to_have_attribute("href", re.compile("offset=0$"))

@@ -185,9 +185,33 @@ def test_transactions_are_marked(deployment: Deployment, user_page: Page) -> Non
     expect(user_page.locator(".record-value")).to_have_text(
         ["committed", "open transaction unfinished", "aborted rolled back", "held back plain"]
     )
+    for link, values in (
+        ("as JSON Lines", ["committed"]),
+        ("Include uncommitted", ["committed", "unfinished", "rolled back", "plain"]),
+    ):
+        with user_page.expect_download() as download:
+            user_page.get_by_role("link", name=link).click()
+        assert [json.loads(line)["value"] for line in download.value.path().read_bytes().splitlines()] == values
+        assert ("partial" in download.value.suggested_filename) == (len(values) == 1)
     user_page.get_by_label("Transaction markers").check()
     search(user_page)
     expect(user_page.locator("#records .badge")).to_contain_text(["commit marker", "abort marker"])
+
+
+def test_download_omits_aborted_records(deployment: Deployment, user_page: Page) -> None:
+    topic = "records-aborted"
+    with deployment.connect() as client:
+        client.create_topic(topic)
+        producer = RawProducer(client, topic).init()
+        for value in ("first", "aborted", "last"):
+            producer.add_partitions(topic, 0)
+            producer.send(topic, value)
+            producer.finish(commit=value != "aborted")
+            wait_for_markers(client, topic)
+    deployment.allow(topic, TOPIC_READ)
+    response = user_page.request.get(f"/topics/{topic}/records?download=1")
+    assert [json.loads(line)["value"] for line in response.body().splitlines()] == ["first", "last"]
+    assert "partial" not in response.headers["content-disposition"]
 
 
 def test_permissions_and_scheduled_records(deployment: Deployment, user_page: Page) -> None:
@@ -212,6 +236,7 @@ def test_permissions_and_scheduled_records(deployment: Deployment, user_page: Pa
     page.goto(list_url)
     expect(page.locator(".record-value")).to_have_text(["not yet due later"] * 2 + ["due"] * 2)
     assert page.request.get(download_url).body() == b"later"
+    assert [page.request.get(f"{list_url}?download={each}").text().count("later") for each in ("1", "all")] == [0, 2]
 
 
 def test_long_search_continues_by_itself(browser: Browser, unsecured_node: Deployment) -> None:

@@ -11,6 +11,7 @@ from functools import partial
 from odradek.broker.client.record_filter import KEY_TYPE_SIZES, parse_binary_key
 from odradek.broker.client.record_json import headers_from_json
 from odradek.broker.client.requests import build_produce, parse_produce
+from odradek.broker.client.retention import find_max_age_ms
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.schemas import operations
 from odradek.broker.schemas.formats.framing import add_header
@@ -57,6 +58,8 @@ async def produce_record(page: PageContext, browser: RecordBrowser) -> PageRende
     async def submit() -> HttpResponse:
         now_ms = page.components.clock.now_ms()
         may_write = page.user.is_authorized(TOPIC_WRITE, topic.name)
+        if may_write and form["timestamp"].strip():
+            _check_retained(page, now_ms - form.get_time_ms("timestamp"))
         encoded = await _encode_with_schemas(page, form, find_source) if may_write else {}
         partition, batch = await page.run_in_executor(partial(build_record, form, topic, now_ms, encoded))
         response = await send_action(
@@ -80,6 +83,15 @@ async def produce_record(page: PageContext, browser: RecordBrowser) -> PageRende
         subjects=subjects,
         denial=denial,
     )
+
+
+def _check_retained(page: PageContext, age_ms: int) -> None:
+    """Raise FormError if retention would delete a record of this age immediately."""
+    resolver, overrides = page.components.get_config_resolver(), page.client.image.topic_config(page.name)
+    max_age_ms = find_max_age_ms(lambda name: resolver.topic_value(name, overrides))
+    if max_age_ms is not None and age_ms > max_age_ms:
+        advice = "Enter a later time, or raise the topic's retention.ms."
+        raise FormError(f"The topic would delete a record this old immediately. {advice}", "timestamp")
 
 
 async def _encode_with_schemas(

@@ -31,11 +31,12 @@ class RecordDownload:
     """Collects the first MAX_DOWNLOAD_RECORDS results of a scan. An unreadable batch or partition is an error.
 
     Attributes:
-        is_partial: Whether results may be missing, because of the limit or because a value could not be searched.
+        is_partial: Whether results may be missing, because of the limit, an open transaction, records that are not yet
+            due, or a value that could not be searched.
     """
 
     def __init__(self, page: PageContext, state: ScanState, decoder: RecordDecoder | None) -> None:
-        self.is_partial = False
+        self.is_partial = state.hidden_count > 0
         self._page = page
         self._state = state
         self._decoder = decoder

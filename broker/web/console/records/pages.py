@@ -174,8 +174,8 @@ class RecordBrowser:
         query, cursor = parse_record_query(page.request.query)
         records, status, error = RecordList(), "200 OK", ""
         try:
-            if parse_params(page.request.query).get("download"):
-                return await self._download(page, topic, query._replace(markers="", columns=""))
+            if download := parse_params(page.request.query).get("download"):
+                return await self._download(page, topic, query._replace(markers="", columns=""), download == "all")
             records = await self._find_records(page, topic, query, cursor)
         except HttpError as failure:
             if not page.request.accept.startswith("text/html"):
@@ -194,9 +194,13 @@ class RecordBrowser:
         ).html
         return PageRenderers(html, lambda: records, status)
 
-    async def _download(self, page: PageContext, topic: _Topic, query: RecordQuery) -> HttpResponse:
+    async def _download(self, page: PageContext, topic: _Topic, query: RecordQuery, includes_all: bool) -> HttpResponse:
+        """Export the records that a read_committed consumer sees, or else all that the list shows."""
+        topic = topic._replace(may_read_pending=topic.may_read_pending and includes_all)
         async with self._downloads:
-            download = RecordDownload(page, await _start_scan(topic, query, None), topic.decoder)
+            state = await _start_scan(topic, query, None)
+            state.includes_aborted = state.includes_unstable = includes_all
+            download = RecordDownload(page, state, topic.decoder)
             body = await download.run(partial(self._scan, page, topic, query))
         file_name = f"{page.name}{'-partial' if download.is_partial else ''}.jsonl"
         return HttpResponse("200 OK", "application/x-ndjson", body, file_name=file_name)

@@ -149,6 +149,8 @@ class ScanState:
     """Why the registry is unavailable. The remaining requests for this page do not wait for it again."""
     page_size: int = PAGE_SIZE
     includes_aborted: bool = True
+    includes_unstable: bool = True
+    """Whether to include the records at and after an open transaction."""
 
     def list_rows(self) -> tuple[RecordRow, ...]:
         """Return the rows of the page."""
@@ -490,6 +492,9 @@ class RecordScanner:
         if header.record_count <= 0 or (header.is_control and not self._includes_markers):
             return _Candidates(batch)
         if batch.is_aborted and not self._state.includes_aborted:
+            return _Candidates(batch)
+        if not (batch.is_stable or self._state.includes_unstable):
+            self._state.unsearched_reason = "a transaction is open"
             return _Candidates(batch)
         start, end = position + HEADER_SIZE, position + header.size_bytes
         if header.codec:
