@@ -131,7 +131,6 @@ class _Cleaner:
         self._bytes_written = 0
         self._records_read = 0
         self._records_written = 0
-        self._keyless_records = 0
 
     def run(self) -> CleaningResult:
         task = self._task
@@ -161,7 +160,6 @@ class _Cleaner:
                 bytes_written=self._bytes_written,
                 records_read=self._records_read,
                 records_written=self._records_written,
-                keyless_records=self._keyless_records,
                 map_build_ns=map_build_ns,
             )
         return CleaningResult(task.tp, task.truncation_count, tuple(groups), end_offset, stats)
@@ -418,7 +416,7 @@ class _Cleaner:
                 if is_mapped and offset_map.is_replaced(offset, offset):
                     continue
                 # The map has seen every key of a mapped batch, so a record that it did not replace is the latest.
-                is_latest = (is_in_bitmap and record.has_key()) or self._is_latest_for_key(record.key(), offset)
+                is_latest = is_in_bitmap or self._is_latest_for_key(record.key(), offset)
                 is_expired = record.is_tombstone and not decision.retain_tombstones
                 if offset <= offset_map.latest_offset and (is_expired or not is_latest):
                     continue
@@ -441,12 +439,8 @@ class _Cleaner:
         )
 
     def _is_latest_for_key(self, key: bytes | None, offset: int) -> bool:
-        if offset > self._offset_map.latest_offset:
-            return True
-        if key is None:
-            self._keyless_records += 1
-            return False
-        return offset >= self._offset_map.get(key)
+        # A record without a key predates the compaction policy. Kafka drops it, although nothing has replaced it.
+        return key is None or offset > self._offset_map.latest_offset or offset >= self._offset_map.get(key)
 
     def _on_copy_bytes_read(self, size: int) -> None:
         self._copy_bytes_read += size

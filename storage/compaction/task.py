@@ -99,7 +99,6 @@ class CleaningStats(NamedTuple):
     bytes_written: int = 0
     records_read: int = 0
     records_written: int = 0
-    keyless_records: int = 0  # records dropped because they have no key
     map_build_ns: int = 0
 
 

@@ -51,16 +51,22 @@ def test_null_keys_are_rejected(client: RawClient, make_name, policy: str, codec
     assert client.append(topic, _batch((b"", b"1"), (b"c", b"3"), delta_ms=0, codec=codec)) == 0
 
 
-def test_null_keys_are_dropped_after_enabling_compaction(broker: BrokerProcess, client: RawClient, make_name) -> None:
+def test_null_keys_are_kept_after_enabling_compaction(broker: BrokerProcess, client: RawClient, make_name) -> None:
     topic = make_name()
     client.create_topic(topic, **SEGMENT_PER_BATCH)
     client.append(topic, _batch((b"a", b"1"), (None, b"2"), (b"", b"3"), delta_ms=0))
     client.append(topic, _batch((None, b"4"), delta_ms=10, codec=batches.GZIP))
-    client.append(topic, _batch((b"c", b"5"), delta_ms=20))
+    client.append(topic, _batch((b"a", b"5"), delta_ms=20))
     set_configs(client, topic, cleanup_policy="compact")
     client.append(topic, _batch((b"active", b""), delta_ms=30))
     wait_until_cleaned(broker, topic, 5)
-    assert _records(client, topic) == [(0, b"a", b"1"), (2, b"", b"3"), (4, b"c", b"5"), (5, b"active", b"")]
+    assert _records(client, topic) == [
+        (1, None, b"2"),
+        (2, b"", b"3"),
+        (3, None, b"4"),
+        (4, b"a", b"5"),
+        (5, b"active", b""),
+    ]
 
 
 def _shuffled(seed: int) -> list[Record]:

@@ -16,7 +16,7 @@ from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_refer
 from tests.support.clients.raw_client import eventually
 from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
 from tests.support.faults.corruption import batch_positions, flip_bits
-from tests.support.faults.disk import fetch_record_values, newest_file, partition_dir, start
+from tests.support.faults.disk import fetch_record_values, newest_file, partition_dir, start, wait_until_cleaned
 from tests.support.formats import batches
 from tests.support.harnesses.clocks import now_ms
 
@@ -54,10 +54,14 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
                     if not topic.endswith("open"):
                         assert producer.finish(commit=topic == "marker") == 0
                         wait_for_markers(client, topic)
-            client.append("compacted", batches.from_values("without a key"))
+            client.append("compacted", batches.build([batches.Record(None, b"deleted")]))
         broker.stop()
-        broker.properties["log.cleanup.policy"] = "compact"
+        broker.properties |= {"log.cleanup.policy": "compact", "log.cleaner.delete.retention.ms": "0"}
         (partition_dir(broker, "compacted") / f"{2:020}.log").touch()  # the cleaner skips the active segment
+        broker.start()
+        wait_until_cleaned(broker, "compacted", 2)  # only the second pass removes a tombstone
+        broker.stop()
+        (broker.data_directory / "cleaner-offset-checkpoint").unlink()
         for topic in TAILS:
             if topic.startswith("damaged"):
                 damage_batches(broker, topic, 1, 2)

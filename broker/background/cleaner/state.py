@@ -249,13 +249,12 @@ class CleaningPass:
         read_bytes = stats.map_bytes_read + stats.copy_bytes_read
         logger.info(
             "cleaning done topic=%s partition=%d end_offset=%d read_bytes=%d written_bytes=%d removed_records=%d "
-            "keyless_records=%d keys=%d took_s=%.3f mib_per_s=%.1f",
+            "keys=%d took_s=%.3f mib_per_s=%.1f",
             *self.tp,
             end_offset,
             read_bytes,
             stats.bytes_written,
             stats.records_read - stats.records_written,
-            stats.keyless_records,
             stats.map_entries,
             seconds,
             read_bytes / MEBIBYTE / max(seconds, 1e-9),

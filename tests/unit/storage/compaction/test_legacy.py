@@ -141,12 +141,12 @@ def test_legacy_segment_is_compacted(legacy_log, fs, clock):
     result = clean(log, fs, clock)
     assert [(record.offset, record.key, record.value) for record in read_legacy_records(log)] == [
         (1, b"a", b"2"),
+        (3, None, b"x"),
         (4, b"b", b"2"),
         (6, b"c", b"2"),
         (8, b"d", None),
     ]
-    assert result.stats.keyless_records == 1
-    assert (result.stats.records_read, result.stats.records_written) == (9, 4)
+    assert (result.stats.records_read, result.stats.records_written) == (9, 5)
 
 
 @pytest.mark.parametrize(("age_ms", "keys"), [(4999, [b"a", b"b"]), (5000, [b"b"])])

@@ -100,13 +100,15 @@ def test_fully_retained_batches_are_byte_identical(open_log, put, fs, clock):
     assert read_all(log) == before
 
 
-def test_records_without_a_key_are_dropped_and_counted(open_log, put, fs, clock):
+def test_records_without_a_key_are_kept(open_log, put, fs, clock):
     log = open_log(replace(COMPACT, cleanup_policy=frozenset({"delete"})))
     put(log, (b"a", b"1"), (None, b"x"), (b"", b"2"), roll=True)
     put(log, (None, b"y"), (b"c", b"1"))
-    result = clean(log, fs, clock)
-    assert offsets_keys_values(log) == [(0, b"a", b"1"), (2, b"", b"2"), (3, None, b"y"), (4, b"c", b"1")]
-    assert result.stats.keyless_records == 1
+    before = offsets_keys_values(log)
+    for _ in range(2):
+        clean(log, fs, clock)
+        assert offsets_keys_values(log)[:5] == before
+        put(log, (b"d", b"1"), roll=True)
 
 
 @pytest.mark.parametrize("codec", CODECS)
