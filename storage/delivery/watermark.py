@@ -33,7 +33,6 @@ from odradek.storage.delivery.timestamp_scan import (
     scan_until_pending,
     verify_largest_timestamp,
 )
-from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import CorruptIndex, DiskBusy, InvalidTimestamp
 from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.segment import LogSegment, TimeIndexState
@@ -49,8 +48,8 @@ INLINE_LATENESS_STEPS: Final = 256
 
 After that, `advance` skips ahead, and the skipped batches are not measured.
 """
-EXPIRED_BATCH_WARNING_INTERVAL_MS: Final = 3_600_000
-"""Minimum interval per partition between warnings about batches that are already past retention."""
+MIN_DELIVERY_TIME_MS: Final = 10**11
+"""A time in 1973. A lower timestamp is a time in seconds or a relative delay."""
 MIN_STEPS: Final = 16
 """The minimum work limit of an advance, even if its `ScanBudget` is used up: one read and a few headers."""
 # Headers to scan before consulting the time index, since the next pending batch is usually close.
@@ -86,7 +85,6 @@ class DeliveryTracker:
 
     __slots__ = (
         "_cursor",
-        "_expired_batch_log",
         "_largest_timestamp",
         "_log",
         "_pending_since_ms",
@@ -104,7 +102,6 @@ class DeliveryTracker:
         self._cursor: tuple[LogSegment, int] | None = None  # segment and position of the first unreleased batch
         self._pending_since_ms = 0  # when the watermark last stopped at a pending batch
         self._largest_timestamp: int | None = None  # The largest timestamp in the log; None until computed.
-        self._expired_batch_log = LogRateLimiter(EXPIRED_BATCH_WARNING_INTERVAL_MS)
         # set by a failed scan and cleared by a successful one, so that the error is logged only once
         self.has_read_error = False
 
@@ -361,11 +358,17 @@ class DeliveryTracker:
             now_ms: Current time in epoch milliseconds.
 
         Raises:
-            InvalidTimestamp: The batch violates delivery.max.delay.ms or delivery.schedule.monotonic.
+            InvalidTimestamp: The time has the wrong unit, or violates delivery.max.delay.ms or
+                delivery.schedule.monotonic.
             StorageFailure: An index cannot be read.
             CorruptRecord: The log is corrupt.
         """
         config = self._log.config
+        if 0 <= max_timestamp < MIN_DELIVERY_TIME_MS <= now_ms:
+            raise InvalidTimestamp(
+                f"Delivery time {_format_delivery_time(max_timestamp)} must be in epoch milliseconds, "
+                "not in seconds or a relative delay"
+            )
         max_delay_ms = config.delivery_max_delay_ms
         if 0 <= max_delay_ms < max_timestamp - now_ms:
             raise InvalidTimestamp(
@@ -384,22 +387,6 @@ class DeliveryTracker:
                     f"latest delivery time {_format_delivery_time(largest_timestamp)} "
                     "(delivery.schedule.monotonic=true)"
                 )
-        if 0 <= config.retention_ms < now_ms - max_timestamp:
-            self._maybe_warn_expired(max_timestamp, now_ms)
-
-    def _maybe_warn_expired(self, max_timestamp: int, now_ms: int) -> None:
-        """Log a rate-limited warning for a batch that is already older than retention.ms, unless it
-        has no timestamp.
-        """
-        config = self._log.config
-        if max_timestamp >= 0 and config.is_delete and self._expired_batch_log.allow(now_ms):
-            logger.warning(
-                "delivery time is past retention, records may be deleted unread; check that the timestamp is in "
-                "epoch milliseconds, not in seconds or a relative delay partition=%s time=%s retention_ms=%d",
-                self._log.tp,
-                _format_delivery_time(max_timestamp),
-                config.retention_ms,
-            )
 
     def preload_largest_timestamp(self) -> None:
         """Compute the largest timestamp in advance if delivery.schedule.monotonic is enabled.

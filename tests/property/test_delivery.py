@@ -134,7 +134,7 @@ class DeliveryStateMachine(RuleBasedStateMachine):
         for delay in delays:
             self._append(self.clock.now_ms() + delay, 1, b"v")
 
-    @rule(time=st.sampled_from([0, LONG_MAX - 10]))
+    @rule(time=st.sampled_from([0, 10**11, LONG_MAX - 10]))
     def append_extreme_timestamp(self, time: int) -> None:
         self._append(time, 1, b"v")
 
@@ -143,7 +143,8 @@ class DeliveryStateMachine(RuleBasedStateMachine):
         largest = max((entry.time for entry in self._stored_batches()), default=-1)
         config = self.log.config
         expect_rejection = config.is_scheduled and (
-            (0 <= config.delivery_max_delay_ms < newest - self.clock.now_ms())
+            newest < 10**11
+            or (0 <= config.delivery_max_delay_ms < newest - self.clock.now_ms())
             or (config.delivery_schedule_monotonic and newest < largest)
         )
         try:

@@ -59,7 +59,7 @@ async def test_no_wakeups_without_scheduled_topics(broker: ScheduledTopicHarness
 async def test_idle_scheduled_topic_wakes_once_per_second(broker: ScheduledTopicHarness) -> None:
     broker.create()
     broker.advance_ms(10)
-    await broker.produce(at=0)
+    await broker.produce(at=10**12)
     assert wakeups_in(broker, 10_000) == 10
 
 
@@ -92,12 +92,12 @@ async def test_wakeups_are_at_least_one_millisecond_apart(broker: ScheduledTopic
 
 async def test_lateness_counts_only_batches_that_were_pending(broker: ScheduledTopicHarness) -> None:
     broker.create()
-    await broker.produce(at=0)
+    await broker.produce(at=10**12)
     lateness = broker.host.delivery_stats.lateness
     assert lateness.count == 0
     await broker.produce(100)
     await broker.produce(100)
-    await broker.produce(at=0)
+    await broker.produce(at=10**12)
     broker.advance_ms(HOUR_MS)
     assert (lateness.count, lateness.total) == (2, 0.0)
 

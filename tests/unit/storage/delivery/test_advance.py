@@ -244,9 +244,11 @@ def test_zeroed_time_index_releases_nothing_early(open_scheduled_log, reopen_sch
         assert delivery_state(log) == (1, NOW + 5000)
 
 
-def test_genuine_zero_timestamp_index_is_trusted(open_scheduled_log, reopen_scheduled_log, caplog):
+def test_genuine_zero_timestamp_index_is_trusted(open_scheduled_log, reopen_scheduled_log, clock, caplog):
     log = open_scheduled_log(segment_bytes=3 * BATCH_SIZE)
+    clock.wall_ms = 0  # later, this delivery time would be rejected
     fill(log, [0] * 7)
+    clock.wall_ms = NOW
     log = reopen_scheduled_log(log, segment_bytes=3 * BATCH_SIZE)
     caplog.clear()
     log.delivery.advance(NOW)

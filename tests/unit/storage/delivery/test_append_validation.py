@@ -6,7 +6,6 @@ import pytest
 
 from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.batch import LOG_APPEND_TIME_BIT, parse_header, patch_timestamps
-from odradek.storage.delivery.watermark import EXPIRED_BATCH_WARNING_INTERVAL_MS
 from odradek.storage.errors import (
     InvalidRecord,
     InvalidTimestamp,
@@ -89,7 +88,7 @@ def test_scheduled_topic_ignores_message_timestamp_range(open_scheduled_log):
     log = open_scheduled_log(
         message_timestamp_before_max_ms=0, message_timestamp_after_max_ms=0, delivery_max_delay_ms=365 * 86_400_000
     )
-    for timestamp in (0, NOW + 300 * 86_400_000):
+    for timestamp in (NOW - 86_400_000, NOW + 300 * 86_400_000):
         append(log, timestamp=timestamp)
     log.config = replace(log.config, delivery_mode="immediate")
     with pytest.raises(InvalidTimestamp, match="invalid timestamp"):
@@ -186,7 +185,7 @@ def test_monotonic_check_ignores_truncated_and_deleted_batches(open_scheduled_lo
     clock.wall_ms += 10_000
     log.delivery.advance(clock.now_ms())
     assert run_retention(log, clock.now_ms()) == 2
-    append(log, timestamp=0)
+    append(log, timestamp=NOW - 1)
     assert log.log_end_offset == 3
 
 
@@ -253,39 +252,20 @@ def test_immediate_log_has_no_delivery_checks_or_watermark(open_log):
     assert log.delivery is None and log.consumable_end_offset == 2
 
 
-def warning_messages(caplog) -> list[str]:
-    return [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+@pytest.mark.parametrize("retention_ms", [86_400_000, -1])
+@pytest.mark.parametrize("timestamp", [0, 5000, NOW // 1000 + 60])
+def test_time_in_seconds_or_relative_delay_is_rejected(open_scheduled_log, timestamp, retention_ms):
+    log = open_scheduled_log(retention_ms=retention_ms)
+    with pytest.raises(InvalidTimestamp, match="epoch milliseconds"):
+        append(log, timestamp=timestamp)
+    assert log.log_end_offset == 0
 
 
-def test_timestamp_in_seconds_is_accepted_with_hourly_warning(open_scheduled_log, clock, caplog):
-    log = open_scheduled_log(retention_ms=86_400_000)
-    seconds = 1_796_760_716
-    append(log, timestamp=seconds)
-    append(log, timestamp=5000)
-    [line] = warning_messages(caplog)
-    assert f"partition={log.tp} time={seconds} (1970-01-21 19:06:00 UTC) retention_ms=86400000" in line
-    assert "in seconds" in line
-    clock.wall_ms += EXPIRED_BATCH_WARNING_INTERVAL_MS - 1
-    append(log, timestamp=seconds)
-    assert len(warning_messages(caplog)) == 1
-    clock.wall_ms += 1
-    append(log, timestamp=5000)
-    assert len(warning_messages(caplog)) == 2 and "time=5000 (1970-01-01 00:00:05 UTC)" in warning_messages(caplog)[1]
-
-
-@pytest.mark.parametrize(
-    ("timestamp", "options"),
-    [
-        (-1, {"retention_ms": 1000}),
-        (NOW - 1000, {"retention_ms": 1000}),
-        (0, {"retention_ms": -1}),
-        (0, {"retention_ms": 1000, "cleanup_policy": frozenset[str]()}),
-    ],
-    ids=["no timestamp", "within retention", "unlimited retention", "no delete policy"],
-)
-def test_no_warning_for_batch_within_retention(open_scheduled_log, caplog, timestamp, options):
-    append(open_scheduled_log(**options), timestamp=timestamp)
-    assert not warning_messages(caplog)
+@pytest.mark.parametrize("timestamp", [-1, NOW - 365 * 86_400_000])
+def test_past_or_missing_time_is_accepted(open_scheduled_log, timestamp):
+    log = open_scheduled_log(retention_ms=1000)
+    append(log, timestamp=timestamp)
+    assert log.log_end_offset == 1
 
 
 def test_error_message_includes_date_when_representable(open_scheduled_log):

@@ -122,8 +122,8 @@ def test_inconsistent_index_is_logged_once(open_scheduled_log, caplog):
 
 
 @pytest.mark.parametrize("timestamps", [RISING, RISING[::-1], MAX_IN_LAST_BATCH, MAX_IN_SECOND_BATCH, [0] * 100, MIXED])
-def test_correct_index_is_trusted_for_any_timestamp_order(open_scheduled_log, timestamps, caplog):
-    log = build_log(open_scheduled_log, timestamps)
+def test_correct_index_is_trusted_for_any_timestamp_order(open_log, open_scheduled_log, timestamps, caplog):
+    log = build_log(open_log, timestamps)
     log.close()
     log = open_scheduled_log(
         clean=True, high_watermark=log.high_watermark, segment_bytes=BATCHES_PER_SEGMENT * BATCH_SIZE

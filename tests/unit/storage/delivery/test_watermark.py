@@ -47,7 +47,7 @@ def test_batch_is_released_after_timestamp_plus_uncertainty(open_scheduled_log):
 
 def test_due_batch_is_released_on_append(open_scheduled_log):
     log = open_scheduled_log()
-    for timestamp in (NOW - UNCERTAINTY_MS, 0, -1):
+    for timestamp in (NOW - UNCERTAINTY_MS, NOW // 2, -1):
         append(log, timestamp=timestamp)
     assert delivery_state(log) == (3, None)
     append(log, timestamp=NOW - UNCERTAINTY_MS + 1)
@@ -57,7 +57,7 @@ def test_due_batch_is_released_on_append(open_scheduled_log):
 def test_pending_batch_blocks_later_due_batches(open_scheduled_log):
     log = open_scheduled_log()
     append(log, timestamp=NOW + 10_000)
-    append(log, timestamp=0)
+    append(log, timestamp=NOW // 2)
     assert not log.delivery.advance(NOW + 10_249)
     assert log.delivery.advance(NOW + 10_250)
     assert delivery_state(log) == (2, None)

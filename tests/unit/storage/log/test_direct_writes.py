@@ -490,9 +490,10 @@ def test_recovers_file_preallocated_by_kafka(open_direct, preallocate):
 
 def test_pending_batch_search_does_not_skip_buffered_data(open_direct):
     log = open_direct(delivery_mode="scheduled", segment_bytes=3 * BATCH_SIZE)
-    append(log, timestamp=0)
+    past = NOW - 5000
+    append(log, timestamp=past)
     log.direct_writes.enable_deferred_writes()
-    for timestamp in (0, NOW + 5000, 0, 0, 0, 0):
+    for timestamp in (past, NOW + 5000, past, past, past, past):
         append(log, timestamp=timestamp)
     log.delivery.reset_to(0)
     search = log.delivery.plan_search(NOW)

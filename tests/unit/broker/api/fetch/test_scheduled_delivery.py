@@ -80,7 +80,7 @@ async def test_fetch_sees_due_record_before_scheduler_runs(broker: ScheduledTopi
     assert await fetch_offsets(consumer) == [0]
 
 
-@pytest.mark.parametrize("at", [0, -1, 1_000])
+@pytest.mark.parametrize("at", [10**12, -1])
 async def test_past_or_missing_timestamp_is_visible_immediately(
     broker: ScheduledTopicHarness, consumer: Consumer, at: int
 ) -> None:
@@ -102,7 +102,7 @@ async def test_current_timestamp_is_visible_after_clock_uncertainty(
 
 async def test_pending_record_blocks_later_due_record(broker: ScheduledTopicHarness, consumer: Consumer) -> None:
     await broker.produce(10_000)
-    await broker.produce(at=0)
+    await broker.produce(at=10**12)
     for _ in range(2):
         assert await fetch_offsets(consumer) == []
         assert await fetch_offsets(consumer, 1) == []  # seeking past the pending record does not help
@@ -259,13 +259,13 @@ async def test_timestamp_lookups_include_pending_records(broker: ScheduledTopicH
 async def test_records_appended_after_truncation_use_their_own_due_time(
     broker: ScheduledTopicHarness, consumer: Consumer
 ) -> None:
-    await broker.produce(at=0)
+    await broker.produce(at=10**12)
     await broker.produce(1000)
     assert await broker.list_offset() == 1
     broker.partition.log.truncate_to(0)
     assert await fetch_offsets(consumer) == []
     assert await broker.list_offset() == 0
-    await broker.produce(at=0)
+    await broker.produce(at=10**12)
     assert await fetch_offsets(consumer) == [0]
     await broker.produce(2000)
     broker.advance_ms(1250)
@@ -303,7 +303,7 @@ async def test_visibility_is_preserved_across_restart(broker: ScheduledTopicHarn
     await broker.produce(0)
     broker.advance_ms(CLOCK_UNCERTAINTY_MS)
     await broker.produce(1000)
-    await broker.produce(at=0)
+    await broker.produce(at=10**12)
     restarted = await broker.restart()
     consumer = Consumer(restarted.host)
     assert await restarted.list_offset() == 1

@@ -37,7 +37,7 @@ async def test_timestamp_beyond_max_delay_is_rejected(broker: ScheduledTopicHarn
     assert broker.message and "delivery.max.delay.ms" in broker.message
     assert await broker.produce(at=FOREVER) == (INVALID_TIMESTAMP, -1)
     assert await broker.produce(0, MAX_DELAY_MS + 1) == (INVALID_TIMESTAMP, -1)
-    assert await broker.produce(at=0) == (0, 1)
+    assert await broker.produce(at=10**12) == (0, 1)
     broker.configure(delivery_max_delay_ms=0)
     assert await broker.produce(1) == (INVALID_TIMESTAMP, -1)
     assert await broker.produce(0) == (0, 2)
