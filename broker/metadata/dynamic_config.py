@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 from typing import Generic, TypeVar
 
+from odradek.broker.metadata.default_retention import DEFAULT_RETENTION, with_longest_retention
 from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS, REMOTE_LOG_METADATA, REMOTE_LOG_METADATA_CONFIGS
 from odradek.config.resolver import ConfigResolver, ConfigSource
@@ -71,10 +72,11 @@ class DynamicBrokerConfig:
     def __init__(self, static: ConfigResolver, node_id: int, memory_bytes: int | None = None) -> None:
         self._memory_bytes = memory_bytes
         self._static = static
+        self._node_id = node_id
         self._resource_name = str(node_id)
-        # The per-broker and cluster-wide configs from which the cached resolver was built. Images share unchanged
-        # mappings, so `is` is enough to detect a change.
-        self._layers: tuple[Mapping[str, str], Mapping[str, str]] = (_EMPTY, _EMPTY)
+        # The stored configs from which the cached resolver was built. Images share unchanged mappings, so `is` is
+        # enough to detect a change.
+        self._layers = _EMPTY, _EMPTY, _EMPTY
         self._resolver = static
         self._default_log_config = build_log_config(static, {}, memory_bytes)
 
@@ -86,9 +88,11 @@ class DynamicBrokerConfig:
         """
         broker_layer = image.configs.get((BROKER_RESOURCE, self._resource_name), _EMPTY)
         default_layer = image.configs.get((BROKER_RESOURCE, ""), _EMPTY)
-        if broker_layer is not self._layers[0] or default_layer is not self._layers[1]:
-            self._layers = broker_layer, default_layer
-            self._resolver = self._static.with_layers(
+        retention = image.configs.get(DEFAULT_RETENTION, _EMPTY)
+        layers = self._layers
+        if broker_layer is not layers[0] or default_layer is not layers[1] or retention is not layers[2]:
+            self._layers = broker_layer, default_layer, retention
+            self._resolver = with_longest_retention(self._static, self._node_id, retention).with_layers(
                 {
                     ConfigSource.DYNAMIC_BROKER: self._filter(broker_layer, is_default=False),
                     ConfigSource.DYNAMIC_DEFAULT_BROKER: self._filter(default_layer, is_default=True),

@@ -26,6 +26,7 @@ MIRROR_RESOURCE = 100
 MIRROR_TOPIC_RESOURCE = 101
 SCHEMA_REGISTRY_RESOURCE = 102
 BACKUP_RESOURCE = 103
+DEFAULT_RETENTION_RESOURCE = 104
 """The resources from 100 are specific to Odradek, and the config APIs must not expose them (ADR 37)."""
 
 ConfigResource = tuple[int, str]

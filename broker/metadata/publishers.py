@@ -15,6 +15,7 @@ from odradek.broker.metadata.image import (
     BACKUP_RESOURCE,
     BROKER_RESOURCE,
     CLIENT_METRICS_RESOURCE,
+    DEFAULT_RETENTION_RESOURCE,
     GROUP_RESOURCE,
     MIRROR_RESOURCE,
     MIRROR_TOPIC_RESOURCE,
@@ -141,7 +142,7 @@ def _describe_config_changes(
     resource: tuple[int, str], old: Mapping[str, str], new: Mapping[str, str]
 ) -> Iterator[LogLine]:
     resource_type, name = resource
-    if resource_type == BACKUP_RESOURCE:
+    if resource_type in (BACKUP_RESOURCE, DEFAULT_RETENTION_RESOURCE):
         return
     label, definitions = CONFIG_RESOURCE_TYPES.get(resource_type, (str(resource_type), {}))
 

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final, Protocol
 
+from odradek.broker.metadata.default_retention import DEFAULT_RETENTION
 from odradek.broker.metadata.image import (
     BROKER_RESOURCE,
     NO_LEADER,
@@ -235,7 +236,7 @@ class PartitionManager:
 
     def topics_to_reconfigure(self, delta: MetadataDelta, image: MetadataImage) -> Iterable[TopicImage]:
         """Return the topics whose config may have changed, which is all of them after a broker config change."""
-        if not {(BROKER_RESOURCE, ""), (BROKER_RESOURCE, str(self._node_id))}.isdisjoint(delta.changed_configs):
+        if delta.changed_configs & {(BROKER_RESOURCE, ""), (BROKER_RESOURCE, str(self._node_id)), DEFAULT_RETENTION}:
             return image.topics_by_name.values()
         return [
             image.topics_by_name[name]

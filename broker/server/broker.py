@@ -21,6 +21,8 @@ from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.fetch.handler import FetchApi
 from odradek.broker.api.share_fetch.routes import ShareFetchRoutes
 from odradek.broker.metadata.controller.brokers import BrokerRegistration, build_registration
+from odradek.broker.metadata.controller.result import ControllerResult
+from odradek.broker.metadata.default_retention import check_default_retention, store_default_retention
 from odradek.broker.metadata.dynamic_config import explain_tls_error
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.initial_topics import create_initial_topics
@@ -432,6 +434,7 @@ class Broker:
     async def _apply_configs(self) -> None:
         image = self._controller.image
         check_no_dynamic_sasl_configs(image, self._runtime.static_resolver)
+        check_default_retention(image, self._runtime.static_resolver, self._runtime.config.node_id)
         self._config_publisher.apply(image)
         try:
             if self._network.tls_listeners is not None:  # dynamic configs may replace the static stores
@@ -477,6 +480,9 @@ class Broker:
 
     async def _start_background(self) -> None:
         runtime = self._runtime
+        plan = partial(store_default_retention, static=runtime.static_resolver, node_id=runtime.config.node_id)
+        if plan(self._controller.image):
+            await self._controller.execute(lambda image: ControllerResult(plan(image), None))
         self._storage.log_dir_monitor.start(runtime.scheduler, self._storage.metadata_dir)
         self._network.quotas.start(runtime.scheduler)
         await self._maintenance.start(runtime.scheduler)

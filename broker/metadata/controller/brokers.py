@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from odradek.broker.metadata.builder import uninterpreted_record_key
 from odradek.broker.metadata.controller.result import ControllerResult
+from odradek.broker.metadata.default_retention import forget_default_retention
 from odradek.broker.metadata.errors import (
     BrokerIdNotRegistered,
     ControllerIdNotRegistered,
@@ -82,6 +83,7 @@ def plan_unregister_broker(
             if broker_id in partition.replicas and broker_id not in partition.isr
             if (others := [replica for replica in partition.replicas if replica != broker_id])
         )
+    records += forget_default_retention(image, broker_id)
     records.append(UnregisterBrokerRecord(broker_id=broker_id, broker_epoch=broker.epoch))
     return ControllerResult(records, None)
 
