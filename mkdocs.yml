@@ -82,6 +82,7 @@ nav:
   - Reference:
       - reference/compatibility.md
       - reference/kafka-tests.md
+      - reference/files.md
       - reference/security.md
       - reference/limitations.md
       - reference/platforms.md

@@ -1,6 +1,6 @@
 """Static config sources. Each value records its origin for error messages.
 
-Properties files use Java syntax and are read as UTF-8, falling back to Latin-1. The last entry for a key wins.
+Properties files use Java syntax and are read as UTF-8, with Latin-1 for other bytes. The last entry for a key wins.
 
 Environment variables are mapped as in the official Kafka image: the KAFKA_ prefix is removed, the name is lowercased,
 and "___", "__" and "_" become "-", "_" and ".". The image's JVM and tool variables are ignored. Bitnami's prefix,
@@ -13,11 +13,13 @@ Mirrors kafka.docker.KafkaDockerWrapper and kafka.Kafka --override.
 
 from __future__ import annotations
 
+import errno
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from os.path import basename
 from typing import NamedTuple
 
+from odradek._files import read_text
 from odradek._properties import MalformedEscape, parse_properties
 from odradek.config.errors import InvalidConfig
 
@@ -53,41 +55,57 @@ _SERVICE_LINK = re.compile(
 """The start of the NAME=value pairs that Kubernetes injects for a Service, whose name may begin with kafka."""
 _BITNAMI_PREFIX = "KAFKA_CFG_"
 _BITNAMI_CLIENT_AUTH = re.compile(r"KAFKA_TLS_(?:(\w+)_)?CLIENT_AUTH")
+_SHELL_SYNTAX = {
+    r"(^|\s)#|\s//|\s;(?!\s*\w+:)": "the comment would be part of the value; move it to its own line, or escape it",
+    r"""(^|,)\s*["'\u2018\u201c\u201e]""": "the quotes would be part of the value; remove them",
+    r"(^|,)\s*(~/|\$\w|\$\{\w+(:-[^}]*)?\})": "~ and variables are not expanded; write the value in full",
+}
+_LIBRDKAFKA_LOGIN = re.compile(r"^sasl\.(username|password)=.*", re.MULTILINE)
 
 
-def read_properties(path: str, *, trim: bool = True) -> ConfigLayer:
+def read_properties(
+    path: str, *, trim: bool = True, is_checked: Callable[[str], object] = lambda _: False
+) -> ConfigLayer:
     """Read a Java properties file. Blocks on disk.
 
     Args:
         trim: Whether to remove trailing whitespace from values, as Kafka does when it parses a config.
+        is_checked: Selects the keys for `reject_shell_syntax`. A password may contain anything.
 
     Returns:
         Values by key, with file:line origins.
 
     Raises:
-        InvalidConfig: The file cannot be read, is binary or contains a malformed escape.
+        InvalidConfig: The file cannot be read, is not text, or contains a malformed escape or a rejected value.
     """
     try:
-        with open(path, "rb") as file:  # noqa: PTH123 - process set-up
-            if b"\0" in (data := file.read(4096)):  # checked first, because a backup may not fit in memory
-                raise InvalidConfig(
-                    f"{path} is a binary file, not a properties file; if it is a backup, use `odradek backup restore`"
-                )
-            data += file.read()
+        text = read_text(path, allow_latin1=True)
     except OSError as error:
-        raise InvalidConfig(f"Cannot read the properties file {path}: {error.strerror}") from error
-    try:
-        text = data.decode("utf-8")
-    except UnicodeDecodeError:
-        text = data.decode("latin-1")
+        hint = "; if it is a backup, use `odradek backup restore`" * (error.errno in (errno.EINVAL, errno.EFBIG))
+        raise InvalidConfig(f"Cannot read the properties file {path}: {error.strerror}{hint}") from error
+    if path.endswith(".conf"):  # librdkafka's files have no escapes
+        text = _LIBRDKAFKA_LOGIN.sub(lambda match: match[0].replace("\\", "\\\\"), text)
     name = basename(path)
     try:
-        return {
-            key: SourcedValue(value.rstrip() if trim else value, f"{name}:{line_number}")
-            for key, value, line_number in parse_properties(text)
-        }
+        entries = {entry.key: entry for entry in parse_properties(text)}
     except MalformedEscape as error:
         raise InvalidConfig(f"{error} in a properties file ({name}:{error.line_number})") from error
+    values = {}
+    for key, entry in entries.items():
+        values[key] = SourcedValue(entry.value.rstrip() if trim else entry.value, f"{name}:{entry.line_number}")
+        if re.search("[\x80-\x9f]", entry.escaped_value):  # control characters in Latin-1
+            raise InvalidConfig(f"A value is encoded as Windows-1252; save the file as UTF-8 ({values[key].origin})")
+        if is_checked(key):
+            reject_shell_syntax(key, values[key]._replace(text=entry.escaped_value))
+    return values
+
+
+def reject_shell_syntax(name: str, value: SourcedValue) -> None:
+    """Raise InvalidConfig if a value has a comment, quotes or a variable. Kafka would use them as part of a path."""
+    for pattern, reason in _SHELL_SYNTAX.items():
+        if re.search(pattern, value.text):
+            setting = name if name.endswith("url") else f"{name}={' '.join(value.text.split())[:200]}"
+            raise InvalidConfig(f"Invalid setting {setting} ({value.origin}): {reason}")
 
 
 def find_jaas_file(environ: Mapping[str, str]) -> str | None:

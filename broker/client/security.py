@@ -15,6 +15,7 @@ from pathlib import Path  # noqa: TID251 - SASL is not simulated
 from typing import Any
 from urllib.parse import quote_plus, urlencode, urlsplit
 
+from odradek._files import read_text
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import AuthenticationError, ClientError
 from odradek.broker.security import jaas
@@ -109,7 +110,7 @@ def _load_jaas_entry(text: str | None, path: str | None) -> jaas.JaasEntry:
     try:
         if text:
             return jaas.parse_jaas_config(text)
-        if path and (entries := jaas.parse_jaas_file(Path(path).read_text("utf-8", "replace")).get("KafkaClient")):
+        if path and (entries := jaas.parse_jaas_file(read_text(path)).get("KafkaClient")):
             return entries[0]
     except jaas.JaasError as error:
         raise ClientError(f"Invalid {'sasl.jaas.config' if text else path}: {error}") from error
@@ -183,8 +184,7 @@ def _parse_token_source(
 
 def _read_token(path: Path) -> str:
     try:
-        with path.open(encoding="ascii", errors="replace") as file:
-            return file.read(MAX_TOKEN_BYTES).strip()
+        return read_text(path).strip()
     except OSError as error:
         raise AuthenticationError(f"Cannot read the token file {path}: {describe_error(error)}") from error
 

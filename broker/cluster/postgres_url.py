@@ -7,6 +7,7 @@ not know, including those that demand security. It therefore gets only the param
 from __future__ import annotations
 
 import inspect
+import logging
 import os
 import re
 import socket
@@ -18,6 +19,7 @@ from urllib.parse import quote, unquote, urlencode
 from asyncpg import connect_utils
 
 from odradek import _platform
+from odradek._files import MAX_DOCUMENT_BYTES, FileContentError, read_text
 
 
 class InvalidParameter(ValueError):
@@ -47,8 +49,8 @@ PARAMETERS: Final = {
     "tcp_user_timeout": _Parameter("", _INTEGER),
     "dbname": _Parameter("PGDATABASE", is_for_driver=True),
     "user": _Parameter("PGUSER", is_for_driver=True),
-    "password": _Parameter("PGPASSWORD", is_for_driver=True),
-    "passfile": _Parameter("PGPASSFILE", is_for_driver=True),
+    "password": _Parameter("PGPASSWORD"),
+    "passfile": _Parameter("PGPASSFILE"),
     "options": _Parameter("PGOPTIONS", is_for_driver=True),
     "sslmode": _Parameter("PGSSLMODE", "disable|allow|prefer|require|verify-ca|verify-full", is_for_driver=True),
     "sslnegotiation": _Parameter("PGSSLNEGOTIATION", "postgres|direct", is_for_driver=True),
@@ -189,16 +191,32 @@ def _read_service(name: str) -> dict[str, str]:
         paths.append(os.path.join(directory, "pg_service.conf"))
     for path in paths:
         try:
-            with open(path, encoding="utf-8") as file:  # noqa: PTH123
-                lines = [line for line in map(str.strip, file) if line and not line.startswith("#")]
+            lines = [line for line in map(str.strip, read_text(path).split("\n")) if line and not line.startswith("#")]
             if f"[{name}]" in lines:
                 section = takewhile(lambda line: not line.startswith("["), lines[lines.index(f"[{name}]") + 1 :])
                 return dict(reversed([line.split("=", 1) for line in section]))  # the first value of a name applies
         except FileNotFoundError:
             continue
+        except FileContentError as error:
+            raise InvalidParameter(f"cannot read the service file {error}") from None
         except (OSError, ValueError):
             raise InvalidParameter(f"the service file {path} is unreadable or malformed") from None
     raise InvalidParameter(f"the service {name} is not defined in {' or '.join(paths)}")
+
+
+def _find_password(path: str, *wanted: str) -> str:
+    """Return the password for a host, port, database and user. asyncpg's reader misreads escapes and marks."""
+    if not (os.path.isfile(path) and os.access(path, os.R_OK)):  # noqa: TID251 - process set-up
+        return ""
+    if os.stat(path).st_mode & 0o077:  # noqa: TID251 - process set-up
+        logging.getLogger(__name__).warning("Ignoring a password file that is not of mode 600 path=%s", path)
+        return ""
+    for line in read_text(path).split("\n"):
+        if match := re.match(":".join([r"((?:\\.|[^:\\])*)"] * 5), line.strip()):
+            *fields, password = (re.sub(r"\\(.)", r"\1", field) for field in match.groups())
+            if all(field in ("*", value) for field, value in zip(fields, wanted, strict=True)):
+                return password
+    return ""
 
 
 def _load_driver_settings(values: dict[str, str], host: Host) -> DriverSettings:
@@ -212,16 +230,26 @@ def _load_driver_settings(values: dict[str, str], host: Host) -> DriverSettings:
     target = "read-write" if values.get("target_session_attrs") == "read-write" else "primary"
     arguments = {"host": host.name or None, "port": host.port, "target_session_attrs": target}
     try:
-        _, parsed = parse(**dict.fromkeys(inspect.signature(parse).parameters) | arguments | {"dsn": dsn})
-    except UnicodeError:  # the message quotes a byte
-        raise InvalidParameter("the password file is not valid text") from None
+        for path in files.values():
+            if values.get("sslmode") != "disable" and os.path.isfile(path):  # noqa: TID251 - a pipe cannot be read twice
+                read_text(path, max_bytes=MAX_DOCUMENT_BYTES, allow_latin1=True)  # OpenSSL would not name the cause
+        _, parsed = parse(
+            **dict.fromkeys(inspect.signature(parse).parameters) | arguments | {"dsn": dsn, "password": ""}
+        )
+        name = "localhost" if host.name[:1] in ("", "/") else host.name
+        passfile = values.get("passfile") or os.path.expanduser("~/.pgpass")
+        password = values.get("password") or _find_password(
+            passfile, name, str(host.port), parsed.database, parsed.user
+        )
+    except FileContentError as error:
+        raise InvalidParameter(f"cannot read {error}") from None
     except OSError as error:
         listed = " ".join(f"{name}={path}" for name, path in files.items()) or "in ~/.postgresql"
         raise InvalidParameter(f"cannot load the TLS files {listed}: {error}") from None
     except ValueError as error:  # the URL is well formed, so the message does not quote it
         raise InvalidParameter(str(error).partition("\n")[0]) from None
     arguments |= {name: getattr(parsed, name) for name in ("user", "database", "krbsrvname", "gsslib")}
-    arguments |= {"password": parsed.password or "", "direct_tls": parsed.ssl_negotiation == "direct"}
+    arguments |= {"password": password, "direct_tls": parsed.ssl_negotiation == "direct"}
     tls = parsed.ssl or False
     tls_choices = {"allow": [False, tls], "prefer": [tls, False]}.get(parsed.sslmode.name, [tls])
     return DriverSettings(arguments, parsed.server_settings or {}, tls_choices)

@@ -25,7 +25,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import timedelta
 from functools import cache, partial
-from pathlib import Path  # noqa: TID251
 from typing import TYPE_CHECKING, Final
 
 import obstore
@@ -33,6 +32,7 @@ from obstore.exceptions import AlreadyExistsError, InvalidPathError
 from obstore.store import S3Store, from_url
 
 from odradek import _platform
+from odradek._files import MAX_DOCUMENT_BYTES, read_text
 from odradek.broker.remote.backend import ObjectInfo, StoreAccessDenied, StoreRejected, StoreUnsupported
 from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.config.errors import InvalidConfig
@@ -278,7 +278,7 @@ def _connect(url: str, *, has_checksums: bool = True, has_bulk_delete: bool = Tr
     }
     if bundle := environment.get("AWS_CA_BUNDLE"):
         try:
-            options["root_certificate"] = Path(bundle).read_bytes()
+            options["root_certificate"] = read_text(bundle, max_bytes=MAX_DOCUMENT_BYTES, allow_latin1=True).encode()
         except OSError as error:
             raise InvalidConfig(f"AWS_CA_BUNDLE cannot be read: {error.strerror}") from None
     config: S3Config = {} if has_bulk_delete else {"disable_bulk_delete": True}

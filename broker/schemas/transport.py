@@ -6,6 +6,7 @@ import ssl
 from base64 import b64encode
 from urllib.parse import unquote, urlsplit
 
+from odradek._files import MAX_DOCUMENT_BYTES, read_text
 from odradek.broker.schemas.client import RegistryRequestError
 from odradek.broker.schemas.interfaces import CONTENT_TYPE, RestRequest, RestResponse
 from odradek.broker.security.errors import describe_error
@@ -59,6 +60,10 @@ class HttpTransport:
             self._headers["Authorization"] = f"Basic {b64encode(user_info.encode()).decode()}"
         try:
             if ssl_context is None and parts.scheme == "https":
+                if ca_file:
+                    read_text(
+                        ca_file, max_bytes=MAX_DOCUMENT_BYTES, allow_latin1=True
+                    )  # OpenSSL would not name the cause
                 ssl_context = ssl.create_default_context(cafile=ca_file or None)
         except OSError as error:
             raise RegistryRequestError(f"cannot load the CA file {ca_file}: {describe_error(error)}") from None

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import jwt
 from jwt.utils import base64url_decode, base64url_encode
 
+from odradek._files import read_text
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
@@ -58,11 +59,7 @@ class VerificationKey(NamedTuple):
 
 def _read_url(url: str) -> bytes:
     if urlsplit(url).scheme == "file":
-        with urllib.request.urlopen(url) as file:  # noqa: TID251 - SASL is not simulated
-            data: bytes = file.read(MAX_JWKS_BYTES + 1)
-        if len(data) > MAX_JWKS_BYTES:
-            raise JwksError(f"the file exceeds {MAX_JWKS_BYTES} bytes")
-        return data
+        return read_text(urllib.request.url2pathname(urlsplit(url).path), max_bytes=MAX_JWKS_BYTES).encode()
     response = HttpClient(timeout_s=LOAD_TIMEOUT_S, max_response_bytes=MAX_JWKS_BYTES).download(url)
     if response.status // 100 != 2:
         raise JwksError(f"HTTP status {response.status}")

@@ -16,12 +16,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from odradek._extras import require_extras
+from odradek._files import MAX_DOCUMENT_BYTES, read_bytes, read_text
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
     from cryptography.x509 import Certificate
-
-MAX_STORE_BYTES = 16 * 1024 * 1024
 
 _JKS_MAGIC_NUMBERS = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")  # JKS and JCEKS
 _PEM_BLOCK = re.compile(r"-+BEGIN\s([A-Z0-9\s]+)-+([^-].*?)-+END\s[A-Z0-9\s]+-{1,5}", re.DOTALL)
@@ -60,7 +59,7 @@ def load_keystore(config: Mapping[str, Any]) -> list[KeyEntry]:
         return []
     with store.loading():
         if store.type == "PEM":
-            key_text, chain_text = store.inline or [store.read().decode("latin-1")] * 2
+            key_text, chain_text = store.inline or [store.read_pem()] * 2
             return [KeyEntry(_parse_pem_key(key_text, key_password), _parse_pem_certificates(chain_text))]
         data = store.read()
         if store.password is None:
@@ -88,7 +87,7 @@ def load_truststore(config: Mapping[str, Any]) -> list[Certificate]:
         return []
     with store.loading():
         if store.type == "PEM":
-            return _parse_pem_certificates(store.inline[0] if store.inline else store.read().decode("latin-1"))
+            return _parse_pem_certificates(store.inline[0] if store.inline else store.read_pem())
         certificates = _parse_binary_store(store.read(), store.password, None)[1]
         if not certificates:
             raise InvalidSslConfig("it contains no certificate")
@@ -115,12 +114,17 @@ class _Store:
         if self.is_configured and self.type not in ("PEM", "PKCS12", "JKS", "JCEKS"):
             raise InvalidSslConfig(f"{prefix}.type={self.type} is not supported; use PEM, PKCS12 or JKS")
 
-    def read(self) -> bytes:
+    def _check_location(self) -> str:
         if not stat.S_ISREG(os.stat(self.location or "").st_mode):  # opening a pipe could block forever  # noqa: TID251 - TLS is not simulated
             raise InvalidSslConfig("it is not a regular file")
-        with open(self.location or "", "rb") as file:  # noqa: PTH123 - TLS is not simulated
-            data = file.read(MAX_STORE_BYTES)
-        if self.type != "PEM" and data.isascii() and b"-----BEGIN" in data:
+        return self.location or ""
+
+    def read_pem(self) -> str:
+        return read_text(self._check_location(), max_bytes=MAX_DOCUMENT_BYTES, allow_latin1=True)
+
+    def read(self) -> bytes:
+        data = read_bytes(self._check_location(), max_bytes=MAX_DOCUMENT_BYTES)
+        if data.isascii() and b"-----BEGIN" in data:
             raise InvalidSslConfig(f"it is a PEM file; set {self._prefix}.type=PEM")
         return data
 

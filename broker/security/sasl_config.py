@@ -9,6 +9,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from odradek._extras import require_extras
+from odradek._files import read_text
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.credentials import (
@@ -206,12 +207,9 @@ class SaslListeners(Mapping[str, SaslListener]):
         if not path:
             return {}
         try:
-            with open(path, encoding="utf-8") as file:  # noqa: PTH123 - SASL is not simulated
-                sections = parse_jaas_file(file.read())
+            sections = parse_jaas_file(read_text(path))
         except (OSError, JaasError) as error:
-            raise InvalidConfig(f"cannot load the JAAS file {path}: {error}") from None
-        except UnicodeDecodeError:
-            raise InvalidConfig(f"cannot load the JAAS file {path}: it is not UTF-8") from None
+            raise InvalidConfig(f"cannot load the JAAS file {path}: {getattr(error, 'strerror', error)}") from None
         for name, entries in sections.items():
             values = (value for entry in entries for value in entry.options.values())
             if name.endswith(SERVER_SECTION) and any(re.search(r"\$\{.*\}", value) for value in values):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import errno
 import os
 import re
@@ -12,9 +11,10 @@ from pathlib import Path
 from odradek import _platform
 
 MAX_SETTINGS_BYTES = 1 << 20  # properties, passwords, tokens and other settings
-MAX_DOCUMENT_BYTES = 64 << 20  # plans, offsets, schemas, certificates and keys
+MAX_DOCUMENT_BYTES = 16 << 20  # plans, offsets, schemas, certificates and keys
 
-# A byte order mark with an ASCII character somewhere after it, or only ASCII characters at the start.
+_TRANSLATIONS = {ord("\r"): ord("\n")} | {0xDC00 + byte: byte for byte in range(0x80, 0x100)}  # see surrogateescape
+# A byte order mark with an ASCII character somewhere after it, or only ASCII characters at the start. @ is one.
 _WIDE_ENCODINGS = {
     "UTF-32": rb"\xff\xfe\0\0(....)*?@\0\0\0|\0\0\xfe\xff|(@\0\0\0){2}(@\0\0\0|\Z){2}|(\0\0\0@){2}(\0\0\0@|\Z){2}",
     "UTF-16": rb"\xff\xfe(..)*?@\0|\xfe\xff(..)*?\0@|(@\0){2}(@\0|\Z){2}|(\0@){2}(\0@|\Z){2}",
@@ -22,7 +22,7 @@ _WIDE_ENCODINGS = {
 
 
 class FileContentError(OSError):
-    """A file is too large, or is not text in the expected encoding. `strerror` has the cause without the name."""
+    """A file is too large, or is not UTF-8 text. `strerror` has the cause without the name."""
 
     def __str__(self) -> str:
         return f"{self.filename}: {self.strerror}"
@@ -46,31 +46,29 @@ def read_bytes(path: str | os.PathLike[str] | int, *, max_bytes: int = MAX_SETTI
 
 
 def read_text(
-    path: str | os.PathLike[str] | int, *, max_bytes: int = MAX_SETTINGS_BYTES, encoding: str = "utf-8"
+    path: str | os.PathLike[str] | int, *, max_bytes: int = MAX_SETTINGS_BYTES, allow_latin1: bool = False
 ) -> str:
     """Read a file that a user saved. Drop a byte order mark, and translate CRLF and CR to LF.
 
     Args:
         path: A file or a pipe, or 0 for standard input.
-        encoding: "latin-1" for Java properties. A UTF-8 byte order mark overrides it.
+        allow_latin1: Whether a byte that is invalid in UTF-8 is a Latin-1 character, as in Kafka's properties.
 
     Raises:
-        FileContentError: The file is too large, or is not text in this encoding.
+        FileContentError: The file is too large, or is not UTF-8 text.
         OSError: The file cannot be read.
     """
     data, name = read_bytes(path, max_bytes=max_bytes), _get_name(path)
     check_encoding(data, name)
     if b"\0" in data:
-        raise FileContentError(
-            errno.EILSEQ, "the file has NUL bytes, so it is binary or UTF-16; save it as UTF-8", name
-        )
+        raise FileContentError(errno.EINVAL, "it has NUL bytes, so it is a binary file, UTF-16 or UTF-32", name)
     try:
-        text = data.decode("utf-8-sig" if data.startswith(codecs.BOM_UTF8) else encoding)
+        text = data.decode("utf-8-sig", "surrogateescape" if allow_latin1 else "strict")
     except UnicodeDecodeError as error:
         line = len(error.object[: error.start + 1].splitlines())
         cause = f"line {line} is in another encoding than UTF-8, such as Windows-1252; save the file as UTF-8"
         raise FileContentError(errno.EILSEQ, cause, name) from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    return text.replace("\r\n", "\n").translate(_TRANSLATIONS)
 
 
 def _get_name(path: str | os.PathLike[str] | int) -> str:

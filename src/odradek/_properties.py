@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+_LINE_END = re.compile(r"\r\n|\n|\r")
 _WHITESPACE = " \t\f"
 _CONTROL_CHARACTERS = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
 
@@ -23,11 +24,13 @@ class MalformedEscape(ValueError):
 
 
 class Property(NamedTuple):
-    """An entry, and the number of its first line. The value keeps its trailing whitespace."""
+    """An entry, and the numbers of its first and last lines. The value keeps its trailing whitespace."""
 
     key: str
     value: str
     line_number: int
+    last_line_number: int
+    escaped_value: str
 
 
 def parse_properties(text: str) -> Iterator[Property]:
@@ -36,25 +39,37 @@ def parse_properties(text: str) -> Iterator[Property]:
     Raises:
         MalformedEscape: A Unicode escape is incomplete.
     """
-    for line_number, line in _logical_lines(text):
-        key, value = (_unescape(part, line_number) for part in _split_key_value(line))
-        yield Property(key, value, line_number)
+    for first, last, line in _logical_lines(text):
+        key, value = _split_key_value(line)
+        yield Property(_unescape(key, first), _unescape(value, first), first, last, value)
 
 
 def format_properties(properties: Mapping[str, str]) -> bytes:
     """Return the content of a properties file. It is ASCII, so it does not depend on the reader's encoding."""
     lines = (
-        re.sub(r"[^!-~]|[\\=:#!]", _escape, key) + "=" + re.sub(r"^ |[^ -~]|\\", _escape, value) + "\n"
+        re.sub(r"[^!-~]|[\\=:#!]", _escape, key) + "=" + re.sub(r"^[ #]|(?<= )#|[^ -~]|\\", _escape, value) + "\n"
         for key, value in properties.items()
     )
     return "".join(lines).encode("ascii")
 
 
-def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
-    """Yield (first line number, content) with continuation lines joined, comments and blank lines left out."""
+def set_properties(text: str, changes: Mapping[str, str | None]) -> str:
+    """Replace, append or, for None, remove entries. Comments and other entries are kept. May raise MalformedEscape."""
+    text = text.rstrip("\r\n")
+    text += "\n\n" if text.endswith("\\") else "\n"  # an appended entry must not continue the last one
+    lines = [f"{line}\n" for line in _LINE_END.split(text)[:-1]]
+    entries = {key: "" if value is None else format_properties({key: value}).decode() for key, value in changes.items()}
+    for key, _, first, last, _ in parse_properties(text):
+        if key in changes:
+            lines[first - 1 : last] = [entries.pop(key, ""), *[""] * (last - first)]
+    return "".join([*lines, *entries.values()])
+
+
+def _logical_lines(text: str) -> Iterator[tuple[int, int, str]]:
+    """Yield (first line number, last line number, content) with continuation lines joined, without comments."""
     pending = ""
     first_line_number = 0
-    for line_number, raw in enumerate(re.split(r"\r\n|\n|\r", text), start=1):
+    for line_number, raw in enumerate(_LINE_END.split(text), start=1):
         line = raw.lstrip(_WHITESPACE)
         if not pending:
             if not line or line[0] in "#!":
@@ -65,10 +80,10 @@ def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
             # An odd number of trailing backslashes continues the line. Each pair is one escaped backslash.
             pending += line[:-1]
             continue
-        yield first_line_number, pending + line
+        yield first_line_number, line_number, pending + line
         pending = ""
     if pending:
-        yield first_line_number, pending
+        yield first_line_number, line_number, pending
 
 
 def _split_key_value(line: str) -> tuple[str, str]:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from odradek._properties import MalformedEscape, format_properties, parse_properties
+from odradek._properties import MalformedEscape, format_properties, parse_properties, set_properties
 
 SYNTAX = [*"\\\\\n\r\t\f =:#!atnu0\x0b\x85é\u2028\U0001f600", "\r\n", "\\\n", "\\u00", "\\u003D", "\\ud83d", "\\ude00"]
 FILES = st.lists(st.sampled_from(SYNTAX), max_size=30).map("".join)
@@ -40,3 +40,17 @@ def test_any_text_is_parsed_like_java(text: str) -> None:
 def test_java_reads_what_we_write_and_vice_versa(properties: dict[str, str]) -> None:
     assert javaproperties.loads(format_properties(properties)) == properties
     assert dict(parse(javaproperties.dumps(properties))) == properties
+
+
+@settings(max_examples=300)
+@given(FILES, st.dictionaries(st.sampled_from("atn"), st.none() | STRINGS))
+def test_an_edit_changes_only_its_keys(text: str, changes: dict[str, str | None]) -> None:
+    assume(not EMPTY_CONTINUED_LINE.search(text) and "\\u" not in text)
+    expected = {key: value for key, value in (javaproperties.loads(text) | changes).items() if value is not None}
+    assert javaproperties.loads(set_properties(text, changes)) == expected
+
+
+@pytest.mark.parametrize("entry", ["a=C:\\\\\n", "a=1\\\r\n  2\r\n", "a\n", "\\u0061=1\n", "\fa=1\r", "a=1\na:2\n"])
+def test_an_edit_replaces_an_entry_in_any_spelling(entry: str) -> None:
+    others = "# a=comment\nb=x,\\\n  a=continued\n"
+    assert set_properties(entry + others, {"a": "new", "c": "3"}) == f"a=new\n{others}c=3\n"

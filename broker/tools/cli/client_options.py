@@ -11,6 +11,7 @@ Example:
 from __future__ import annotations
 
 import os
+import re
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -40,6 +41,11 @@ SECURITY_PREFIXES = ("security.", "ssl.", "sasl.")
 CLIENT_SECURITY_KEYS = ("security.protocol", "sasl.mechanism", "sasl.oauthbearer.header.urlencode")
 """The security properties of Kafka's clients that are not also broker configs."""
 RPK_SECURITY_KEYS = ("user", "pass", "tls.enabled")
+LIBRDKAFKA_KEYS = {"sasl.mechanisms": "sasl.mechanism", "socket.timeout.ms": "request.timeout.ms"}
+PLAIN_PROPERTY = re.compile(
+    r"bootstrap\.servers|security\.protocol|sasl\.mechanisms?|acks|[\w.]+\.(location|url|id|type|ms|reset|level)"
+)
+"""The client properties in which a comment or quotes are a mistake. None of them is a password."""
 MIN_KEY_SIMILARITY = 0.85
 PROBE_TIMEOUT_S = 2.0
 LOCAL_HOSTS = frozenset({"localhost", "127.0.0.1"})
@@ -215,7 +221,6 @@ def resolve_url(options: Namespace, properties: Mapping[str, str], config: Clien
 
 
 def _build_client_config(properties: Mapping[str, str], defaults: ClientConfig | None) -> ClientConfig:
-    properties = _translate_librdkafka_keys(properties)
     for warning in _check_security_keys(properties) if properties else ():
         print_warning(warning)
     config = parse_client_config(properties, defaults)
@@ -226,11 +231,21 @@ def _build_client_config(properties: Mapping[str, str], defaults: ClientConfig |
     return with_security(config, properties, find_jaas_file(os.environ))
 
 
-def _translate_librdkafka_keys(properties: Mapping[str, str]) -> dict[str, str]:
-    """Replace the login properties that kcat uses with those of Java, which take precedence."""
+def _translate_librdkafka_keys(properties: Mapping[str, str], directory: str) -> dict[str, str]:
+    """Replace the properties that kcat uses with those of Java, which take precedence.
+
+    Args:
+        directory: The directory of the properties file, for a CA file that is not in the working directory.
+    """
     result = dict(properties)
-    if "sasl.mechanisms" in result:
-        result.setdefault("sasl.mechanism", result.pop("sasl.mechanisms"))
+    for key in LIBRDKAFKA_KEYS.keys() & result.keys():
+        result.setdefault(LIBRDKAFKA_KEYS[key], result.pop(key))
+    ca_file = result.get("ssl.ca.location", "probe")
+    if ca_file not in ("", "probe") and not os.path.isdir(ca_file):  # otherwise, the system's authorities apply
+        del result["ssl.ca.location"]
+        if not result.keys() & {"ssl.truststore.location", "ssl.truststore.certificates"}:
+            ca_file = ca_file if os.path.exists(ca_file) else os.path.join(directory, ca_file)
+            result |= {"ssl.truststore.type": "PEM", "ssl.truststore.location": ca_file}
     if "sasl.username" in result and "sasl.password" in result:
         from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE, quote_option  # it also supplies SCRAM credentials
 
@@ -292,12 +307,15 @@ def load_client_properties(path: str | None, overrides: Mapping[str, str] | None
         CommandError: The file cannot be read, or a variable cannot be resolved.
     """
     try:
-        values = {} if path is None else dict(read_properties(path))
+        values = {} if path is None else dict(read_properties(path, is_checked=PLAIN_PROPERTY.fullmatch))
+        if "KAFKA_BOOTSTRAP_SERVERS" in values:
+            raise CommandError(f"{path} has environment variables, not client properties; use the .properties file")
         values |= {name: SourcedValue(text, "command line") for name, text in (overrides or {}).items()}
         resolved = resolve_variables(values, os.environ)
     except InvalidConfig as error:
         raise CommandError(error.message) from error
-    return {name: value.text.strip() for name, value in resolved.items()}
+    properties = {name: value.text.strip() for name, value in resolved.items()}
+    return _translate_librdkafka_keys(properties, os.path.dirname(path or ""))
 
 
 def _check_security_keys(properties: Mapping[str, str]) -> Iterator[str]:

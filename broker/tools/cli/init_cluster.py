@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from odradek._files import MAX_DOCUMENT_BYTES, read_text
 from odradek._program import format_program
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig
@@ -26,7 +27,6 @@ from odradek.broker.tools.cli.repair import print_changes
 from odradek.broker.tools.installation import certificates
 from odradek.broker.tools.installation.client_files import write_user_file
 from odradek.broker.tools.installation.cluster_member import (
-    MAX_JOIN_FILE_BYTES,
     Addresses,
     ClusterMember,
     ClusterServices,
@@ -34,6 +34,7 @@ from odradek.broker.tools.installation.cluster_member import (
     JoiningMember,
     check_postgres_url,
     parse_config,
+    read_member_file,
 )
 from odradek.broker.tools.installation.layout import ADMIN_FILE, CA_FILE, CONFIG_FILE, Installation, is_member
 from odradek.broker.tools.installation.members import TIMEOUT_S, fetch_members
@@ -43,8 +44,8 @@ JOIN_FILE_WARNING = "the join file gives full access to the cluster and its data
 
 def read_join_file(options: Namespace) -> JoinFile:
     """Read the file of --join, and give the options the ports of the member that has written it."""
-    with open(sys.stdin.fileno() if options.join == "-" else options.join, "rb", closefd=options.join != "-") as file:
-        join_file = JoinFile.parse(file.read(MAX_JOIN_FILE_BYTES))
+    source = sys.stdin.fileno() if options.join == "-" else options.join
+    join_file = JoinFile.parse(read_text(source, max_bytes=MAX_DOCUMENT_BYTES))
     _, port, http_port, registry_port = Addresses.of(join_file.config)
     if options.schema_registry and not registry_port:
         raise CommandError("the other members have no schema registry, so this one cannot have --schema-registry")
@@ -58,7 +59,7 @@ def write_join_file(directory: Path, destination: str) -> None:
     if not is_member(directory):
         raise CommandError(f"{directory} is not the member of a cluster; see --postgres")
     text = JoinFile.collect(directory).format()
-    JoinFile.parse(text.encode())
+    JoinFile.parse(text)
     if destination != "-":
         write_user_file(Path(destination), text)
         print_warning(JOIN_FILE_WARNING)
@@ -148,7 +149,7 @@ def _build_services(options: Namespace) -> ClusterServices:
     except InvalidParameter as error:
         raise CommandError(f"the URL of --postgres cannot be used: {error}") from None
     if options.postgres_password_file:
-        password = options.postgres_password_file.read_text().rstrip("\r\n")
+        password = read_text(options.postgres_password_file).rstrip("\n")
     else:
         password = os.environ.get("PGPASSWORD", "")
         if not password and sys.stdin.isatty():
@@ -190,7 +191,7 @@ def _check_address_is_free(member: ClusterMember, join_file: JoinFile) -> None:
 
 def _list_members(member: ClusterMember, other_addresses: str = "") -> str:
     """Update the files that list the members, and return the addresses, or an empty string if no member responds."""
-    properties = parse_config((member.directory / ADMIN_FILE).read_text())
+    properties = parse_config(read_member_file(member.directory / ADMIN_FILE))
     try:
         with _create_client(properties, other_addresses) as client:
             return ", ".join(member.list_members(fetch_members(client)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from odradek._files import MAX_DOCUMENT_BYTES, read_text
 from odradek.broker.tools.cli.errors import CommandError
 
 FORMAT_VERSION = 1
@@ -13,8 +14,10 @@ FORMAT_VERSION = 1
 def read_partition_entries(path: str) -> list[Any]:
     """Return the unvalidated `partitions` list, raising CommandError if the file is invalid."""
     try:
-        with open(path, encoding="utf-8") as file:
-            content = json.load(file)
+        # As text, a fraction is rejected instead of being truncated.
+        content = json.loads(read_text(path, max_bytes=MAX_DOCUMENT_BYTES), parse_float=str, parse_constant=str)
+    except RecursionError:
+        raise CommandError(f"{path} is nested too deeply") from None
     except OSError as error:
         raise CommandError(f"Cannot read {path}: {error.strerror}") from error
     except ValueError as error:

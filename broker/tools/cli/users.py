@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from itertools import product
 from pathlib import Path
 
-from odradek._files import write_file
+from odradek._files import read_text, write_file
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import URL_PROPERTY
 from odradek.broker.client.errors import AuthenticationError, ResponseError
@@ -188,7 +188,7 @@ def _describe_acls(user_acls: AclsByResource) -> list[str]:
 
 
 def _read_password() -> str:
-    password = getpass.getpass() if sys.stdin.isatty() else sys.stdin.read(4096).removesuffix("\n").removesuffix("\r")
+    password = getpass.getpass() if sys.stdin.isatty() else read_text(sys.stdin.fileno()).removesuffix("\n")
     # The file format of librdkafka has no escapes.
     if not 0 < len(password) <= 1024 or not password.isprintable() or password != password.strip():
         raise CommandError("the password must be one line of up to 1,024 characters, without surrounding spaces")

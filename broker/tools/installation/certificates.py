@@ -12,6 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from odradek._certificates import LOOPBACK_NAMES, CertificateAuthority, Identity
+from odradek._files import MAX_DOCUMENT_BYTES, read_text
 from odradek.broker.security.keystores import InvalidSslConfig, load_keystore, load_truststore
 from odradek.broker.security.tls import create_client_context
 from odradek.broker.security.tls_listeners import check_handshake
@@ -48,7 +49,9 @@ def issue_certificate(hosts: Sequence[str], authority_pem: str = "") -> BrokerCe
 
 def load_identity(*paths: Path) -> Identity:
     """Read an unencrypted key and its certificate chain from PEM files. Raises InvalidSslConfig or OSError."""
-    text = "\n".join(path.read_text("latin-1") for path in dict.fromkeys(paths))
+    text = "".join(
+        read_text(path, max_bytes=MAX_DOCUMENT_BYTES, allow_latin1=True) + "\n" for path in dict.fromkeys(paths)
+    )
     return _parse_identity(text, " and ".join(map(str, dict.fromkeys(paths))))
 
 

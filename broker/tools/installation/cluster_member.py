@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
-from odradek._files import sync_directory, write_file
-from odradek._properties import format_properties, parse_properties
+from odradek._files import MAX_DOCUMENT_BYTES, read_text, sync_directory, write_file
+from odradek._properties import MalformedEscape, parse_properties, set_properties
 from odradek.broker.client.config import parse_bootstrap_servers
 from odradek.broker.cluster.database_durability import REPLICATED_STORAGE_KEY
 from odradek.broker.cluster.postgres_url import parse_url
@@ -71,7 +71,6 @@ POSTGRES_FILES = {name: f"tls/postgres.{name}" for name in ("sslrootcert", "sslc
 SERVICE_FILES = (BUCKET_FILE, *POSTGRES_FILES.values())
 JOIN_FILES = (CONFIG_FILE, ADMIN_FILE, METRICS_PASSWORD_FILE, CA_FILE, AUTHORITY_FILE, *SERVICE_FILES)
 JOIN_FORMAT = "odradek-join-1"
-MAX_JOIN_FILE_BYTES = 4 << 20
 
 _LISTENER = "SASL_SSL"
 _JAAS_KEY = f"listener.name.{_LISTENER}.{DEFAULT_MECHANISM}.sasl.jaas.config".lower()
@@ -86,16 +85,15 @@ _DATA_DIR, _CACHE, _EXPORT_DIR = "${config.dir}/data", "/cache", "new@export"
 
 def parse_config(text: str) -> dict[str, str]:
     """Return the values of a properties file as they are written."""
-    return {key: value.strip() for key, value, _ in parse_properties(text)}
+    try:
+        return {entry.key: entry.value.strip() for entry in parse_properties(text)}
+    except MalformedEscape as error:
+        raise InstallationError(f"{error} in line {error.line_number} of {CONFIG_FILE} or {ADMIN_FILE}") from None
 
 
-def set_properties(text: str, changes: Mapping[str, str | None]) -> str:
-    """Replace, append or, for None, remove entries of a properties file. Comments and other entries are kept."""
-    for key, value in changes.items():
-        line = "" if value is None else format_properties({key: value}).decode()
-        before, *others = re.split(rf"(?m)^[ \t]*{re.escape(key)}[ \t=:](?:.*\\\n)*.*\n?", text.rstrip("\n") + "\n")
-        text = before + line + "".join(others)
-    return text
+def read_member_file(path: Path) -> str:
+    """Read properties or PEM text that the operator may have edited."""
+    return read_text(path, max_bytes=MAX_DOCUMENT_BYTES, allow_latin1=True)
 
 
 class Addresses(NamedTuple):
@@ -138,7 +136,7 @@ class ClusterServices:
         for pair in filter(None, query.split("&")):
             name, _, value = map(unquote, pair.partition("="))
             if name in POSTGRES_FILES and value != "system":
-                files[POSTGRES_FILES[name]] = Path(value).read_text("latin-1")
+                files[POSTGRES_FILES[name]] = read_member_file(Path(value))
             pairs.append(
                 f"{name}=${{config.dir}}/{POSTGRES_FILES[name]}" if POSTGRES_FILES.get(name) in files else pair
             )
@@ -147,7 +145,7 @@ class ClusterServices:
         if bucket:
             settings[STORE_URL_KEY] = bucket
         if bucket_env:
-            files[BUCKET_FILE] = bucket_env.read_text()
+            files[BUCKET_FILE] = read_text(bucket_env)
         if is_storage_replicated:
             settings[REPLICATED_STORAGE_KEY] = "true"
         return cls(settings, files)
@@ -217,13 +215,13 @@ class JoinFile:
         """Read the files of a member, or raise InstallationError if the service's user may have redirected one."""
         if any(path.is_symlink() for path in (directory / "tls").iterdir()):
             raise InstallationError(f"the files in {directory}/tls must not be symbolic links")
-        return cls({name: (directory / name).read_text() for name in JOIN_FILES if (directory / name).exists()})
+        return cls({name: read_member_file(directory / name) for name in JOIN_FILES if (directory / name).exists()})
 
     @classmethod
-    def parse(cls, data: bytes) -> JoinFile:
-        """Raise InstallationError unless `data` is the result of `format`."""
+    def parse(cls, text: str) -> JoinFile:
+        """Raise InstallationError unless `text` is the result of `format`."""
         try:
-            content = json.loads(data)
+            content = json.loads(text)
             join_file = cls({name: content[name] + "" for name in JOIN_FILES if name in content})
             if content["format"] == JOIN_FORMAT and all(join_file.passwords.values()) and join_file.services.settings:
                 return join_file
@@ -282,9 +280,11 @@ class ClusterMember(Installation):
                 "single node and a cluster”"
             )
         self.services.install(self.directory)
-        previous = parse_config(pending.read_text()) if pending.exists() else {}
+        previous = parse_config(read_member_file(pending)) if pending.exists() else {}
         password = find_password({"sasl.jaas.config": previous.get(_JAAS_KEY, "")}, BROKER_USER) or generate_password()
-        text = self._add_cluster_settings(config.read_text(), password, has_ca=(self.directory / CA_FILE).exists())
+        text = self._add_cluster_settings(
+            read_member_file(config), password, has_ca=(self.directory / CA_FILE).exists()
+        )
         write_file(pending, text, owner=config.stat())
         with self._act_as_service_user():  # the broker can put links in its directories
             member = self._load_and_check(pending)
@@ -307,11 +307,11 @@ class ClusterMember(Installation):
         """Export the stopped cluster, and make this member a single node. It can be repeated."""
         path = self.directory / CONFIG_FILE
         self.check_options()
-        config = parse_config(text := path.read_text())
+        config = parse_config(text := read_member_file(path))
         if config.get("remote.log.storage.system.enable") == "true":
             raise InstallationError("a node with tiered storage needs a new prefix; use `odradek cluster export`")
         bucket = self.directory / BUCKET_FILE
-        _set_environment(bucket.read_text() if bucket.exists() else "")
+        _set_environment(read_text(bucket) if bucket.exists() else "")
         log_dirs = ",".join(each.strip().removesuffix(_CACHE) for each in config["log.dirs"].split(","))
         targets = [
             Path(each, _EXPORT_DIR) for each in log_dirs.replace("${config.dir}", str(self.directory)).split(",")
@@ -334,7 +334,7 @@ class ClusterMember(Installation):
     def update_services(self) -> None:
         """Replace the files of an existing member's services, or raise InstallationError if it has other services."""
         self.check_options()
-        config = parse_config((self.directory / CONFIG_FILE).read_text())
+        config = parse_config(read_member_file(self.directory / CONFIG_FILE))
         if key := next((key for key, value in self.services.settings.items() if config.get(key) != value), None):
             raise InstallationError(
                 f"{self.directory} is already a member, with another {key} or password; nothing was changed. "
@@ -344,12 +344,12 @@ class ClusterMember(Installation):
 
     def list_members(self, members: Sequence[Member]) -> list[str]:
         """Put these brokers and this one in the administrator's file and Prometheus's. Return their addresses."""
-        config = parse_config((self.directory / CONFIG_FILE).read_text())
+        config = parse_config(read_member_file(self.directory / CONFIG_FILE))
         host, port, *_ = Addresses.of(config)
         everyone = [Member.of(-1, host, port, config), *members]  # commands try the first address first
         addresses = list(dict.fromkeys(member.address for member in everyone))
         admin, prometheus = self.directory / ADMIN_FILE, self.directory / PROMETHEUS_FILE
-        properties, changes = parse_config(text := admin.read_text()), {"bootstrap.servers": ",".join(addresses)}
+        properties, changes = parse_config(text := read_member_file(admin)), {"bootstrap.servers": ",".join(addresses)}
         if registry_urls := dict.fromkeys(member.registry_url for member in everyone if member.registry_url):
             changes["schema.registry.url"] = ",".join(registry_urls)
         if len(addresses) > 1:
@@ -358,7 +358,7 @@ class ClusterMember(Installation):
         targets = sorted({member.http_url.removeprefix("https://") for member in everyone} - {""})
         if prometheus.exists():  # the operator may have moved it
             text = re.sub(
-                r"targets: \[.*?\]\}", lambda _: f"targets: {json.dumps(targets)}}}", prometheus.read_text(), count=1
+                r"targets: \[.*?\]\}", lambda _: f"targets: {json.dumps(targets)}}}", read_text(prometheus), count=1
             )
             write_file(prometheus, text, 0o644)
         return addresses
@@ -366,7 +366,7 @@ class ClusterMember(Installation):
     def _stage_storage(self, draft: Path, passwords: Mapping[str, str]) -> None:
         self._stage_services(draft.parent)
         password, has_ca = generate_password(), (draft.parent / CA_FILE).exists()
-        write_file(draft, self._add_cluster_settings(draft.read_text(), password, has_ca=has_ca))
+        write_file(draft, self._add_cluster_settings(read_member_file(draft), password, has_ca=has_ca))
         resolver = self._load_and_check(draft)
         records = build_bootstrap_records(resolver, add_scram=format_credentials({**passwords, BROKER_USER: password}))
         asyncio.run(setup.create_cluster(resolver, format_uuid(random_uuid(os.urandom)), records))
@@ -402,7 +402,7 @@ class ClusterMember(Installation):
 
     def _assign_node_id(self, draft: Path, resolver: ConfigResolver) -> None:
         node_id = asyncio.run(setup.reserve_node_id(resolver))
-        write_file(draft, set_properties(draft.read_text(), {"node.id": str(node_id)}))
+        write_file(draft, set_properties(read_member_file(draft), {"node.id": str(node_id)}))
 
     def _list_unit_templates(self) -> dict[str, str]:
         return {

@@ -16,7 +16,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from odradek._files import sync_directory, write_file
+from odradek._files import read_text, sync_directory, write_file
 from odradek._program import get_program
 from odradek.broker.tools.installation import restic, templates
 from odradek.broker.tools.installation.certificates import AUTHORITY_FILE, KEYSTORE_FILE, BrokerCertificate
@@ -53,8 +53,9 @@ class InstallationError(Exception):
 
 def read_options(directory: Path) -> list[str] | None:
     """Return the command-line options that created an installation, or None if the directory has none."""
-    with suppress(FileNotFoundError, ValueError), (directory / CONFIG_FILE).open("rb") as file:
-        if (header := file.readline().decode("unicode_escape")).startswith(INIT_HEADER):
+    with suppress(FileNotFoundError, ValueError):
+        line = read_text(directory / CONFIG_FILE, allow_latin1=True).partition("\n")[0]
+        if (header := line.encode().decode("unicode_escape")).startswith(INIT_HEADER):
             return shlex.split(header.removeprefix(INIT_HEADER))
     return None
 
@@ -268,7 +269,7 @@ class Installation:
             path = self.directory / "systemd" / name
             if name not in units:
                 path.unlink(missing_ok=True)
-            elif not (path.exists() and path.read_text() == units[name]):
+            elif not (path.exists() and path.read_bytes() == units[name].encode()):
                 write_file(path, units[name], 0o644)
                 has_changed = True
         return has_changed

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from odradek._files import sync_directory, write_file
+from odradek._files import read_text, sync_directory, write_file
 from odradek.broker.tools.installation import templates
 
 DIRECTORY, SCRIPT_FILE, PASSWORD_FILE = "restic", "run", "password"
@@ -29,7 +29,7 @@ class ResticRepository:
         """Return the repository in an installation's script, which may have been edited, or None if it has none."""
         if not (script := installation / DIRECTORY / SCRIPT_FILE).exists():
             return None
-        assignment = re.search(r"(?m)^export RESTIC_REPOSITORY=['\"]?(.*?)['\"]?$", script.read_text())
+        assignment = re.search(r"(?m)^export RESTIC_REPOSITORY=['\"]?(.*?)['\"]?$", read_text(script))
         return cls(assignment[1] if assignment else "", script.with_name(PASSWORD_FILE))
 
     def find_fault(self) -> str:
@@ -37,26 +37,21 @@ class ResticRepository:
         for program in ("restic", "ssh") if self.location.startswith("sftp:") else ("restic",):
             if shutil.which(program) is None:
                 return f"--restic requires the program {program}; install it with your package manager"
-        with suppress(UnicodeError):
-            if self.password_file.is_file() and self.password_file.read_text().strip():
-                return (
-                    ""
-                    if self._accepts_password()
-                    else f"{self.password_file} does not contain the repository's password"
-                )
-        return f"{self.password_file} must be a text file with the repository's password"
+        if not (self.password_file.is_file() and read_text(self.password_file).strip()):
+            return f"{self.password_file} must be a text file with the repository's password"
+        return "" if self._accepts_password() else f"{self.password_file} does not contain the repository's password"
 
     def install(self, installation: Path) -> None:
         """Create the script and a copy of the password, which only this process's user can read."""
         directory = installation / DIRECTORY
         directory.mkdir(0o700, exist_ok=True)
-        write_file(directory / PASSWORD_FILE, self.password_file.read_text())
+        write_file(directory / PASSWORD_FILE, read_text(self.password_file))
         write_file(directory / SCRIPT_FILE, self._format_script(directory / PASSWORD_FILE), 0o700)
         sync_directory(installation)
 
     def matches(self, other: ResticRepository) -> bool:
         """Return whether both have the same location and password."""
-        return self.location == other.location and self.password_file.read_text() == other.password_file.read_text()
+        return self.location == other.location and read_text(self.password_file) == read_text(other.password_file)
 
     def _accepts_password(self) -> bool:
         command, script = (

@@ -44,7 +44,7 @@ def server() -> Iterator[Postgres]:
             "[s]\ndbname=template1\nsslmode=disable\nsslmode=require\n[strict]\ngssencmode=require\n"
             "[indented]\napplication_name=a\n  sslmode=verify-full\n[malformed]\nhunter2\n"
         )
-        (directory / "pass").write_text("other.test:*:*:u:wrong\ndb.test:*:*:u:hunter+2\n")
+        (directory / "pass").write_text("other.test:*:*:u:wrong\r\ndb.test:*:*:u:hunter\\+2:note\r\n")
         (directory / "pass").chmod(0o600)
         server.settings |= {
             "ssl": "on",

@@ -70,7 +70,7 @@ def test_kafka_image_variables_enable_mutual_tls_and_sasl(container: Container, 
             BestAvailableEncryption(password.encode()),
         )
         (tmp_path / f"{name}.p12").write_bytes(store)
-        (tmp_path / f"{name}_creds").write_text(f"{password}\n")
+        (tmp_path / f"{name}_creds").write_text(f"{password}\r\n", encoding="utf-8-sig")
     container.set_variables(
         KAFKA_LISTENERS=f"SSL://127.0.0.1:{container.port},EXTERNAL://127.0.0.1:{sasl_port}",
         KAFKA_LISTENER_SECURITY_PROTOCOL_MAP="SSL:SSL,EXTERNAL:SASL_SSL",

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,6 +31,20 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     terminal.install()
     with terminal.serving("odradek serve server.properties") as log:
         yield Server(terminal.directory, log)
+
+
+@pytest.fixture
+def set_stdin(
+    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[[str], None]]:
+    """Return a function that redirects standard input from a file with some text."""
+
+    def redirect(text: str) -> None:
+        (path := tmp_path_factory.mktemp("stdin") / "text").write_bytes(text.encode())
+        monkeypatch.setattr("sys.stdin", stack.enter_context(path.open()))
+
+    with ExitStack() as stack:
+        yield redirect
 
 
 @pytest.fixture(autouse=True)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import io
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 from confluent_kafka import Producer
@@ -158,11 +157,11 @@ def test_every_example_has_an_expectation() -> None:
 
 @pytest.mark.parametrize(("user", "steps"), STORIES, ids=[user for user, _ in STORIES])
 def test_examples_allow_exactly_the_stated_access(
-    operator: Server, monkeypatch: pytest.MonkeyPatch, user: str, steps: dict[str, set[str] | str]
+    operator: Server, set_stdin: Callable[[str], None], user: str, steps: dict[str, set[str] | str]
 ) -> None:
     operator.run("users", "delete", user)
     for command, access in steps.items():
-        monkeypatch.setattr("sys.stdin", io.StringIO("y\n" * (9 if "remove" in command else 1)))
+        set_stdin("y\n" * (9 if "remove" in command else 1))
         result = operator.run(*shlex.split(command))
         assert not result.code, result.text
         if access == NO_LOGIN:

@@ -22,6 +22,7 @@ from odradek.broker.tools.cli.client_options import read_property_file
 from odradek.broker.tools.installation.client_files import ClientFiles, ClientPaths
 from tests.integration.installation.conftest import Server
 from tests.support.checkers.guides import Terminal
+from tests.support.clients import cli
 from tests.support.clients.client_host import ClientHost
 from tests.support.clients.raw_client import eventually
 from tests.support.clients.stock import java
@@ -266,14 +267,27 @@ def test_a_file_that_the_user_wrote_is_kept(server: Server, suffix: str) -> None
     assert server.run("users", "set-password", user).code == 1 and path.read_text() == "SECRET=1\n"
 
 
-@pytest.mark.parametrize("password", ["0a1b", "a 'b' \"c\" $HOME `d` \\ #é~"])
+PASSWORDS = ["0a1b", "a 'b' \"c\" $HOME `d` \\ #é~", '"a" $b #c\\', "'a\\", "#"]
+
+
+@pytest.mark.parametrize("password", PASSWORDS)
 def test_a_shell_reads_the_environment_file(password: str) -> None:
     ClientFiles(user="a@b", password=password, bootstrap_servers="[::1]:9092").write(ClientPaths.of(Path(), "a"))
     script = '. ./a.env; printf "%s\n" "$KAFKA_BOOTSTRAP_SERVERS" "$KAFKA_SASL_USERNAME" "$KAFKA_SASL_PASSWORD"'
     values = subprocess.check_output(["sh", "-ec", script], text=True).splitlines()
     assert values == ["[::1]:9092", "a@b", password]
-    if password.isalnum():  # Docker takes each value literally
-        assert set(values) < set(read_settings("a.env").values())
+    lines = [line for line in Path("a.env").read_text().splitlines() if not line.startswith("#")]
+    variables = dict(line.split("=", 1) for line in lines)  # Docker takes the last value of a name literally
+    assert variables["KAFKA_SASL_PASSWORD"] == password and all(map(str.isidentifier, variables))
+
+
+@pytest.mark.parametrize("suffix", ["properties", "librdkafka.conf", "producer.conf", "transactional.conf"])
+def test_commands_accept_each_generated_file_from_another_directory(server: Server, suffix: str) -> None:
+    Path("files").mkdir()
+    server.run("users", "create", user := f"any-{suffix}", "--produce", "any", "--output-dir", "files")
+    result = cli.run_unchecked("topics", "list", "--command-config", f"files/{user}.{suffix}")
+    assert not result.code and not result.err
+    assert ".properties" in cli.run_expecting_error("topics", "list", "--command-config", f"files/{user}.env")
 
 
 @pytest.mark.parametrize("servers", ["a:9092", "a:9092,b:9092"])

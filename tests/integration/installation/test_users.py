@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -98,16 +98,17 @@ def test_a_user_who_keeps_another_credential_stays_connected(server: Server) -> 
     assert not server.run("configs", "alter", "--user", "admin", "--delete-config", "SCRAM-SHA-256").code
 
 
-def test_a_chosen_password_needs_no_escaping(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_chosen_password_needs_no_escaping(server: Server, set_stdin: Callable[[str], None]) -> None:
     server.run("users", "create", "quoted", "--produce", "quoted")
     Path("old.properties").write_text(Path("quoted.properties").read_text())
-    monkeypatch.setattr("sys.stdin", io.StringIO('a "b" \\ #c=d,iterations=1];é\n'))
+    set_stdin('\ufeffa "b" \\ #c=d,iterations=1];é\r\n')
     Path("quoted.librdkafka.conf").write_text("enable.idempotence=true\n")  # as version 0.4.0 wrote it
     result = server.run("users", "set-password", "quoted", "--password-stdin")
     assert not result.code and "quoted.producer.conf" in result.err
     assert can_log_in("quoted.properties") and not can_log_in("old.properties")
+    cli.run("topics", "list", "--command-config", "quoted.librdkafka.conf")
     assert Producer(read_librdkafka_file("quoted")).list_topics(timeout=60).brokers
-    monkeypatch.setattr("sys.stdin", io.StringIO("a\nssl.ca.location=other\n"))
+    set_stdin("a\nssl.ca.location=other\n")
     assert "one line" in server.run("users", "set-password", "quoted", "--password-stdin").err
 
 

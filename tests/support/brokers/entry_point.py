@@ -52,7 +52,7 @@ class EntryPointBroker(BrokerProcess):
         program = programs / "odradek"
         program.write_text(f'#!/bin/sh\nexec {sys.executable} -m odradek "$@"\n', encoding="utf-8")
         program.chmod(0o755)
-        path = f"{programs}{os.pathsep}{os.environ['PATH']}"
+        path = os.pathsep.join([str(programs), os.path.dirname(sys.executable), os.environ["PATH"]])
         self.environment = {"PATH": path, **to_env_vars(self.properties), **self.extra_variables}
 
     def set_variables(self, **overrides: str) -> None:
