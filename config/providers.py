@@ -12,12 +12,13 @@ import re
 import stat
 from collections.abc import Callable, Mapping
 
+from odradek._files import MAX_DOCUMENT_BYTES, read_text
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.sources import ConfigLayer, SourcedValue, read_properties
 
-MAX_FILE_BYTES = 16 * 1024 * 1024
-
 _VARIABLE = re.compile(r"\$\{([^}:]*):(?:([^}:]*):)?([^}]*)\}")
+_JAAS_STRING = re.compile(r""""(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+'""")
+_JAAS_ESCAPES = str.maketrans({"\\": "\\\\", '"': '\\"', "'": "\\'", "\n": "\\n"})
 _PACKAGE = "org.apache.kafka.common.config.provider."
 
 _Provider = Callable[[str, str], str | None]
@@ -63,6 +64,9 @@ class ConfigProviders:
                     raise InvalidConfig("it does not exist, or the provider's parameters do not allow it")
             except InvalidConfig as error:
                 raise InvalidConfig(f"Cannot resolve {match[0]} in {name} ({value.origin}): {error}") from None
+            strings = _JAAS_STRING.finditer(value.text) if name.endswith("sasl.jaas.config") else ()
+            if any(string.start() < match.start() < string.end() for string in strings):
+                return text.rstrip("\r\n").translate(_JAAS_ESCAPES)  # unlike Kafka, which would change the password
             return text
 
         resolved = _VARIABLE.sub(replace, value.text)
@@ -127,8 +131,8 @@ def _has_content(path: str) -> bool:
         status = os.stat(path)  # noqa: TID251 - process set-up
     except (OSError, ValueError) as error:
         raise InvalidConfig(getattr(error, "strerror", "invalid path")) from None
-    if not stat.S_ISREG(status.st_mode) or status.st_size > MAX_FILE_BYTES:
-        raise InvalidConfig(f"it is not a regular file of at most {MAX_FILE_BYTES} bytes")
+    if not stat.S_ISREG(status.st_mode) or status.st_size > MAX_DOCUMENT_BYTES:
+        raise InvalidConfig(f"it is not a regular file of at most {MAX_DOCUMENT_BYTES} bytes")
     return status.st_size > 0  # the endless files in /proc also have size 0
 
 
@@ -142,11 +146,6 @@ def _read_file(directory: str, name: str) -> str | None:
         return None
     path = os.path.join(directory, name)
     try:
-        if not _has_content(path):
-            return ""
-        with open(path, "rb") as file:  # noqa: PTH123 - process set-up
-            return file.read().decode()
+        return read_text(path, max_bytes=MAX_DOCUMENT_BYTES) if _has_content(path) else ""
     except OSError as error:
         raise InvalidConfig(str(error.strerror)) from None
-    except UnicodeDecodeError:
-        raise InvalidConfig("the file is not UTF-8") from None

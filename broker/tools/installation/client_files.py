@@ -183,10 +183,18 @@ class ClientFiles:
 
 
 def _format_variable(name: str, value: str) -> str:
-    """Return a line for a shell and systemd. Docker keeps quotes in a value, so they are used only if necessary."""
+    """Return an assignment that a shell, systemd and `docker run --env-file` all read as `value`.
+
+    Docker keeps quotes and uses the last line for a name. So the value follows again without quotes, where the others
+    see only a part of the unused variable `_`: in a string, or else in a here-document and a continuation line.
+    """
     if re.fullmatch(r"[\w@%+=:,./\[\]-]+", value):
         return f"{name}={value}\n"
-    return f"# For docker run --env-file, remove the shell quoting from the next line.\n{name}={shlex.quote(value)}\n"
+    start, end = ("<<'#'\n_=\\", "#") if "'" in value else ("'", "#'")
+    return (
+        f"{name}={shlex.quote(value)}\n# Only docker run --env-file, which keeps quotes, uses the next assignment.\n"
+        f"_={start}\n{name}={value}\n{end}\n_=unused\n"
+    )
 
 
 def write_user_file(path: Path, text: str, mode: int = 0o600) -> Path:

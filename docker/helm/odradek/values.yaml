@@ -66,7 +66,7 @@ tls:
 sasl:
   enabled: false
   # A Secret with admin-password and, for a cluster, inter-broker-password.
-  # A password must not contain a double quote, a backslash or a line break.
+  # A final line break is not part of a password.
   existingSecret: ""
   # The mechanisms for applications. PLAIN is always enabled, for the user admin.
   mechanisms: [SCRAM-SHA-512]

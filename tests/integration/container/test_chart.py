@@ -10,6 +10,9 @@ from typing import Any
 import javaproperties
 import pytest
 
+from odradek.broker.security.jaas import parse_jaas_config
+from odradek.config.providers import resolve_variables
+from odradek.config.sources import read_properties
 from tests.integration.container.test_manifests import DOCKER, read
 from tests.support.brokers.helm import CHART, EXAMPLES, HelmError, Manifests, render, run_helm
 from tests.support.brokers.process import ROOT
@@ -69,6 +72,22 @@ def get_pod(manifests: Manifests) -> Any:
 
 def get_config(manifests: Manifests) -> dict[str, str]:
     return javaproperties.loads(manifests["ConfigMap/odradek"]["data"]["server.properties"])
+
+
+@pytest.mark.parametrize("ending", ["", "\n", "\r\n"])
+def test_passwords_are_used_as_typed(manifests: Manifests, tmp_path: Path, ending: str) -> None:
+    password, found = "a\\b \"c\" 'd' #é ${x}\\", []
+    (tmp_path / "sasl").mkdir()
+    for name in ("admin-password", "inter-broker-password"):
+        (tmp_path / "sasl" / name).write_bytes(f"{password}{ending}".encode())
+    for name in ("server.properties", "admin.properties"):
+        text = manifests["ConfigMap/odradek"]["data"][name]
+        (tmp_path / name).write_text(text.replace("/etc/odradek", str(tmp_path)))
+        values = {key: value for key, value in read_properties(str(tmp_path / name)).items() if "ssl." not in key}
+        for key, value in resolve_variables(values, {}).items():
+            options = parse_jaas_config(value.text).options if key.endswith("jaas.config") else {}
+            found += [options[option] for option in options if option != "username"]
+    assert len(found) > 4 and set(found) == {password}
 
 
 def test_chart_passes_lint_and_has_the_project_version() -> None:

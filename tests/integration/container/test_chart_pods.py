@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.image, pytest.mark.timeout(1200), pytest.mark.usefixtu
 
 HOST = "odradek.kafka.svc.cluster.local"
 CONSOLE = "odradek-console.kafka.svc.cluster.local"
-PASSWORDS = {"admin-password": "a $HOME;'=+/", "inter-broker-password": "between brokers"}
+PASSWORDS = {"admin-password": "a $HOME;'=+/\\n\"", "inter-broker-password": 'between "brokers"\\'}
 RECORDS = sorted(str(number) for number in range(60))
 CURL = ("curl", "--noproxy", "*", "--output", "/dev/null", "--write-out", "%{http_code}")
 
@@ -56,7 +56,7 @@ class Release:
         self.ca_file = authority.write_certificate(directory / "ca.crt")
         identity = authority.issue_server(hosts=[*re.findall(r"DNS:([\w.*-]+)", GUIDE), "*.example.com"])
         tls = {"tls.crt": identity.certificate_pem, "tls.key": identity.key_pem(), "ca.crt": authority.certificate_pem}
-        secret_data = {"odradek-tls": tls, "odradek-sasl": PASSWORDS}
+        secret_data = {"odradek-tls": tls, "odradek-sasl": {key: f"{text}\n" for key, text in PASSWORDS.items()}}
         shared, overrides = {}, ""
         if database is not None:
             url = f"postgresql://{USER}@/{database.create_database()}?host=/mnt/postgres&port={database.port}"

@@ -143,7 +143,7 @@ server.properties: |
   {{- range $key, $value := mergeOverwrite $defaults .Values.config $managed }}
   {{- /* toJson writes large numbers without an exponent. */}}
   {{- $text := ternary $value (toJson $value) (kindIs "string" $value) }}
-  {{ $key }}={{ $text | replace "\\" "\\\\" | replace "\n" "\\n" | replace "\r" "\\r" }}
+  {{ $key }}={{ $text | replace "\\" "\\\\" | replace "\n" "\\n" | replace "\r" "\\r" | replace " #" " \\#" }}
   {{- end }}
 # For the --command-config option of commands that run in a broker's pod.
 admin.properties: |
