@@ -75,6 +75,7 @@ class LogConfig:
     flush_on_append: bool = _log_key("odradek.log.flush.on.append")
     validate_on_open: bool = _log_key("odradek.log.validate.on.open")
     quarantine_bytes: int = _log_key("odradek.log.quarantine.bytes")
+    lost_offsets_accepted: frozenset[str] = _log_key("lost.offsets.accepted")
     # Retention: any negative value is "unlimited".
     retention_ms: int = _log_key("retention.ms")
     retention_bytes: int = _log_key("retention.bytes")
@@ -148,6 +149,13 @@ class LogConfig:
         if self.max_decompressed_message_bytes < NO_DECOMPRESSED_LIMIT:
             wanted = max(wanted, self.max_decompressed_message_bytes + _MAX_RECORD_LENGTH_BYTES)
         return max(self.max_decompressed_batch_bytes, min(wanted, self.max_request_bytes))
+
+    def accepts_loss(self, partition: int, offsets: range) -> bool:
+        """Return whether an entry of lost.offsets.accepted covers all of these offsets."""
+        entries = (map(int, entry.replace("-", ":").split(":")) for entry in self.lost_offsets_accepted)
+        return any(
+            index == partition and first <= offsets.start and offsets.stop - 1 <= last for index, first, last in entries
+        )
 
     @property
     def has_remote_tier(self) -> bool:

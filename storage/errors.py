@@ -265,6 +265,14 @@ class TransactionCoordinatorFenced(ProducerStateError, code=ErrorCode.TRANSACTIO
     """A transaction marker has a stale coordinator epoch."""
 
 
+class RecordsLost(StorageError, code=ErrorCode.CORRUPT_MESSAGE):
+    """A consumer's read would pass offsets whose records are lost, and lost.offsets.accepted does not list them."""
+
+    def __init__(self, offsets: range) -> None:
+        super().__init__(f"the records at offsets {offsets.start} to {offsets.stop - 1} are lost")
+        self.offsets = offsets
+
+
 class CheckPending(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """The result depends on a segment that is being checked. The partition's waiters are woken afterwards."""
 

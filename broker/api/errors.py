@@ -6,6 +6,10 @@ import logging
 
 from odradek.broker.network.route import RequestContext
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.errors import RecordsLost
+
+FRANZ_GO = "kgo"
+"""The default software name and client id of franz-go."""
 
 logger = logging.getLogger(__name__)
 
@@ -19,6 +23,9 @@ def to_error_code(failure: BaseException, context: RequestContext) -> ErrorCode:
     Returns:
         The error code, or UNKNOWN_SERVER_ERROR if the exception has none.
     """
+    if isinstance(failure, RecordsLost) and FRANZ_GO in (context.software_name, context.client_id):
+        # franz-go retries CORRUPT_MESSAGE silently. Java needs that code: any other makes a poll drop its records.
+        return ErrorCode.INVALID_RECORD
     code = ErrorCode.for_exception(failure)
     if code is ErrorCode.UNKNOWN_SERVER_ERROR:
         logger.error("request failed api=%d version=%d", context.api_key, context.api_version, exc_info=failure)

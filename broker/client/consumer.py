@@ -164,6 +164,12 @@ def _parse_partition_data(
     return CompletedFetch(partition, records, next_offset, 0)
 
 
+def _build_loss_error(partition: TopicPartition, offset: int) -> ResponseError:
+    advice = "`odradek status` shows the lost offsets, and the command that lets consumers skip them."
+    message = f"{partition} cannot be read at offset {offset}: its records are lost or corrupt. {advice}"
+    return ResponseError(ErrorCode.CORRUPT_MESSAGE, message)
+
+
 class MembershipManager:
     """Maintains membership in a consumer group through heartbeats (KIP-848).
 
@@ -404,6 +410,8 @@ class SimpleConsumer:
             return []
         polled: list[ConsumerRecord] = []
         for partition, records, next_offset, code in results:
+            if code == ErrorCode.CORRUPT_MESSAGE:
+                raise _build_loss_error(partition, next_offset)
             if code and code != ErrorCode.OFFSET_OUT_OF_RANGE and not is_retriable(code):
                 raise ResponseError(code)
             if not code:
@@ -548,6 +556,8 @@ class SimpleConsumer:
                 [result] = fetch(
                     self._client, {partition: offset}, max_wait_ms=500, isolation_level=self._isolation_level
                 )
+                if result.error_code == ErrorCode.CORRUPT_MESSAGE:
+                    raise _build_loss_error(partition, offset)
                 if result.next_offset == offset:
                     code = result.error_code or ErrorCode.REQUEST_TIMED_OUT
                     if not is_retriable(code) or not backoff.can_retry():

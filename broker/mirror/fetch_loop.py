@@ -210,7 +210,7 @@ class FetchLoop:
         self._revalidate(partition)
         if data.error_code:
             if data.error_code == ErrorCode.CORRUPT_MESSAGE:
-                raise CorruptBatch("the source cannot read them")
+                raise CorruptBatch("the source cannot read them. Repair it or accept the loss there, and resume")
             raise_for_error(data.error_code)
         fetch_offset, end_offset, records = partition.fetch_offset, partition.end_offset, _get_records(data)
         if partition.phase is Phase.PROBING_END or (

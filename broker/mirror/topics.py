@@ -49,6 +49,7 @@ LOCAL_CONFIG_PREFIXES = (
     "journal.",
     "leader.replication.",
     "local.retention.",
+    "lost.offsets.",
     "min.insync.replicas",
     "mirror.",
     "preallocate",

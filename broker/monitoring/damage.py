@@ -1,8 +1,9 @@
-"""Lists the partitions that need `odradek repair`, for the metrics, the console and `/healthz`."""
+"""Lists the damaged partitions and their lost offsets, for the metrics, the console and `/healthz`."""
 
 from __future__ import annotations
 
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 
 MAX_NAMED_PARTITIONS = 5
@@ -19,10 +20,28 @@ def find_damaged_partitions(components: MonitoredComponents) -> dict[TopicPartit
         if tp in logs.logs and (ranges := logs.logs[tp].damaged_ranges()):
             path, damage = ranges[0]
             damaged[tp] = f"ranges={len(ranges)} path={path} {damage.describe()}"
+        elif tp in logs.logs and (lost := logs.logs[tp].lost_offsets()):
+            damaged[tp] = f"offsets={lost[0].start}-{lost[0][-1]} reason=missing segment"
     for log_dir in logs.dirs:
         # A copy, because a startup step may be running in a thread.
         damaged.update((tp, log.reason) for tp, log in list(log_dir.offline_logs.items()))
     return damaged
+
+
+def find_lost_offsets(components: MonitoredComponents) -> dict[PartitionLog, list[range]]:
+    """Return the offsets at which consumers stop, for each log of the broker in `components` that has any."""
+    logs = components.log_manager.logs
+    lost = {
+        logs[tp]: logs[tp].lost_offsets()
+        for tp in sorted(components.log_manager.stats.damaged_partitions)
+        if tp in logs
+    }
+    for key, offset in () if components.remote is None else components.remote.stats.damaged_segments:
+        if (log := logs.get(TopicPartition(key.topic, key.partition))) is not None:
+            offsets = log.remote_extent(offset)
+            if offsets and not log.config.accepts_loss(key.partition, offsets):
+                lost.setdefault(log, []).append(offsets)
+    return {log: sorted(ranges, key=lambda each: each.start) for log, ranges in lost.items() if ranges}
 
 
 def describe_storage_problems(components: MonitoredComponents) -> list[str]:

@@ -88,7 +88,7 @@ class ReadErrorReporter:
             reason = f"the catalog has no segment for offset {start_offset}"
         key = (TopicIdPartition(partition.topic_id, *partition.tp), start_offset)
         self._record(key, reason, partial(_is_in_gap, partition, start_offset))
-        return RemoteStorageError(reason)
+        return RemoteStorageError(reason) if log.remote is None else RemoteObjectMissing(reason)
 
     def expire(self) -> None:
         """Clear the damage that has been deleted or replaced."""

@@ -34,7 +34,13 @@ from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.config.views import RemoteReaderConfig
-from odradek.storage.errors import RemoteStorageError, StorageFailure
+from odradek.storage.errors import (
+    CorruptRemoteObject,
+    RecordsLost,
+    RemoteObjectMissing,
+    RemoteStorageError,
+    StorageFailure,
+)
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.chunks import SegmentIndex
 from odradek.storage.remote.metadata import RemoteSegment
@@ -191,7 +197,8 @@ class RemoteLogReader:
             last_offset: If set, the read ends with the first batch that reaches this offset.
 
         Raises:
-            RemoteStorageError: The catalog has no segment for the offset, or the last download of the data failed.
+            RecordsLost: The segment is missing or corrupt, and its loss has not been accepted.
+            RemoteStorageError: The catalog is unavailable, or the last download of the data failed.
         """
         if offset >= max_offset:
             return RemoteReadResult()
@@ -206,18 +213,25 @@ class RemoteLogReader:
             _put_bounded(self._scans, key, now_s)
         demand = Demand(partition, tenant, Priority.FETCH, partition.wake_waiters, is_scan, is_first_partition)
         while True:
-            segment = None if log.remote is None else log.remote.find(offset)
-            if segment is None:
-                raise self._errors.on_gap(partition, offset)
-            index = self._downloader.get_index(demand, segment, offset)
-            if index is None:
-                return RemoteReadResult()
-            if (number := index.find_chunk(offset)) < index.chunk_count:
-                break
-            offset = segment.end_offset
+            segment, index = None if log.remote is None else log.remote.find(offset), None
+            try:
+                if segment is None:
+                    raise self._errors.on_gap(partition, offset)
+                index = self._downloader.get_index(demand, segment, offset)
+                if index is None:
+                    return RemoteReadResult()
+                if (number := index.find_chunk(offset)) < index.chunk_count:
+                    chunk = self._downloader.get_chunk(demand, index, number)
+                    break
+                offset = segment.end_offset
+            except (RemoteObjectMissing, CorruptRemoteObject) as damage:
+                lost = log.remote_extent(offset)
+                if not log.config.accepts_loss(partition.tp.partition, lost):
+                    raise RecordsLost(lost) from damage
+                is_one_chunk = isinstance(damage, CorruptRemoteObject) or bool(index and index.locations)
+                offset = index.end_offsets[index.find_chunk(offset)] if index and is_one_chunk else lost.stop
             if offset >= log.local_log_start_offset:
                 return RemoteReadResult(local_offset=offset)
-        chunk = self._downloader.get_chunk(demand, index, number)
         if chunk is None:
             self._read_ahead(demand, index, number, read_ahead_bytes)
             return RemoteReadResult()

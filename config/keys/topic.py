@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from odradek.config.constants import LONG_MAX
-from odradek.config.definition import ConfigKey, ListOf, OneOf, Range, RangeOrSentinel, Synonym
+from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator, Range, RangeOrSentinel, Synonym
 from odradek.config.keys.helpers import (
     BOOLEAN,
     DOUBLE,
@@ -365,6 +365,15 @@ KEYS: tuple[ConfigKey, ...] = (
         None,
         "Whether scheduled records must be produced in delivery time order. If true, a record that is due earlier "
         "than one already in the partition is rejected. Odradek-specific.",
+    ),
+    topic_key(
+        "lost.offsets.accepted",
+        LIST,
+        (),
+        PatternValidator(r"[0-9]{1,10}:[0-9]{1,19}-[0-9]{1,19}", "partition:first-last,..."),
+        "The offsets that consumers skip if their records are lost. At any other lost offset, a fetch fails. Intact "
+        "records are never skipped. `odradek status` prints the value to set. Odradek-specific.",
+        internal=True,
     ),
     topic_key(
         "mirror.name",

@@ -383,6 +383,8 @@ class LogCopier:
         for segment in segments:
             if segment.damage:
                 raise CorruptRecord(f"{segment.log.path} is damaged: {segment.damage[0].describe()}")
+            if self._source.gap_after(segment):
+                raise CorruptRecord(f"the segment after {segment.log.path} is missing")
         for segment in segments:
             if not segment.is_trusted:
                 if self._check is None or not self._check.is_valid():

@@ -86,7 +86,7 @@ class LogCut:
     @property
     def is_contiguous(self) -> bool:
         """Whether a gap between offsets is a loss, because neither compaction nor a mirror can explain it."""
-        return not (self._state.may_have_gaps or self.config.mirror_name or self.config.first_local_epoch > 0)
+        return self._state.is_contiguous
 
     @property
     def was_truncated(self) -> bool:

@@ -1,6 +1,6 @@
 """Checking sealed segments for damage, and recording the damage that a check or recovery finds.
 
-Damaged bytes stay in their file, and reads skip them. A marker file in the quarantine makes the next startup find them
+Damaged bytes stay in their file, and are never read. A marker file in the quarantine makes the next startup find them
 again. Startup reads few other sealed segments, so the rest are untrusted until they are checked: reads verify the batch
 headers they rely on, and whatever could lose or expose records because of a wrong index waits for the check.
 
@@ -69,6 +69,7 @@ class SegmentCheck:
         self._log_start_offset = state.offsets.log_start_offset
         self._expects_no_gap = expects_no_gap or bool(segment.damage)
         self._may_have_gaps = state.may_have_gaps
+        self._gap = range(0)  # the offsets that are missing at the end of the segment, unless they count as damage
         self._index_builder = self._create_index_builder()
         previous = state.segments.floor(segment.base_offset - 1)
         self._txns_at_start = () if previous is None else previous.open_txns
@@ -160,6 +161,8 @@ class SegmentCheck:
                 txns.abort_without_marker(producer_id, first_offset, self._end_offset - 1)
         if is_gap_damage and next_offset < self._end_offset:
             on_damage(DamagedRange(self._log.size, 0, next_offset, self._end_offset, MISSING_BATCHES))
+        else:
+            self._gap = range(next_offset, self._end_offset)
         if any(_is_loss(damage) for damage in self._damage):
             writes.append(self._mark_damaged)
         self._txns_at_end, content = txns.ongoing(), encode_aborted_txns(txns.entries())
@@ -236,6 +239,10 @@ class SegmentCheck:
     def _apply(self) -> None:
         state, segment = self._state, self._segment
         record_damage(state, segment, [damage for damage in self._damage if damage.restored is None])
+        if self._gap and state.reports_gaps and self._gap not in state.gaps:
+            state.gaps += (self._gap,)
+            state.stats.damaged_partitions.add(state.tp)
+            logger.error("segment is missing partition=%s offsets=%d-%d", state.tp, self._gap.start, self._gap[-1])
         if not self._has_valid_indexes:
             logger.warning("rebuilding indexes path=%s reason=they do not match the batches", segment.log.path)
             segment.finish_index_rebuild(self._index_builder)

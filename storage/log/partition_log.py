@@ -476,7 +476,9 @@ class PartitionLog:
         offsets.update_last_stable_offset(producers.first_unstable_offset)
         return True
 
-    def read(self, start_offset: int, *, max_bytes: int, max_offset: int, min_one_batch: bool) -> FetchDataInfo:
+    def read(
+        self, start_offset: int, *, max_bytes: int, max_offset: int, min_one_batch: bool, stops_at_loss: bool = False
+    ) -> FetchDataInfo:
         """Locate complete batches in one segment without reading them.
 
         May block on index pages and batch headers.
@@ -487,6 +489,7 @@ class PartitionLog:
             max_bytes: Size limit of the result.
             max_offset: Exclusive upper bound, such as the high watermark.
             min_one_batch: Whether to return the first batch even if it exceeds `max_bytes`.
+            stops_at_loss: Whether to raise RecordsLost instead of skipping `lost_offsets`. Set it for consumers.
 
         Returns:
             A possibly empty result, such as OFFSET_GAP. The caller must release its region.
@@ -500,7 +503,11 @@ class PartitionLog:
         """
         try:
             return self._reader.read(
-                start_offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch
+                start_offset,
+                max_bytes=max_bytes,
+                max_offset=max_offset,
+                min_one_batch=min_one_batch,
+                stops_at_loss=stops_at_loss,
             )
         except OSError as error:
             raise StorageFailure(f"cannot read {self.path}: {error}", self.path) from error
@@ -511,10 +518,33 @@ class PartitionLog:
         suspect.is_trusted = False
         if not ensure_trusted(self._state, [suspect]):
             return EMPTY_FETCH_DATA
-        return self.read(start_offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch)
+        return self.read(
+            start_offset,
+            max_bytes=max_bytes,
+            max_offset=max_offset,
+            min_one_batch=min_one_batch,
+            stops_at_loss=stops_at_loss,
+        )
+
+    def lost_offsets(self) -> list[range]:
+        """Return the offsets at which consumers stop, because the local segments have lost their records."""
+        return [lost for segment in self._state.segments for lost in self._reader.find_lost_offsets(segment)]
+
+    def remote_extent(self, offset: int) -> range:
+        """Return the undeleted offsets of the remote segment, or of the gap in the catalog, that contains `offset`."""
+        remote = self._state.remote
+        if remote is None:
+            return range(0)
+        following = remote.from_offset(offset, 1)
+        start, end = remote.end_offset_before(offset), self.local_log_start_offset
+        if following and following[0].base_offset <= offset:
+            start, end = following[0].base_offset, following[0].end_offset
+        elif following:
+            end = min(end, following[0].base_offset)
+        return range(max(start, self.log_start_offset), end)
 
     def damaged_ranges(self) -> list[tuple[str, DamagedRange]]:
-        """Return the file and range of all known damage, which reads skip, in log order."""
+        """Return the file and range of all known damage, in log order."""
         return [(segment.log.path, damage) for segment in self._state.segments for damage in segment.damage]
 
     def plan_checks(self, should_check: Callable[[LogSegment], bool]) -> Iterator[SegmentCheck]:

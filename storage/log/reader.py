@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from odradek.protocol.records.errors import CorruptBatch
-from odradek.storage.errors import CheckPending, LogClosed, OffsetOutOfRange
+from odradek.storage.errors import CheckPending, LogClosed, OffsetOutOfRange, RecordsLost
 from odradek.storage.log.integrity import ensure_trusted
 from odradek.storage.log.state import LogState
 from odradek.storage.segment.local_log import MAX_POSITION_CACHE_SIZE
@@ -51,7 +51,9 @@ class LogReader:
         self._position_cache = state.position_cache
         self._cached_end_offset = -1  # lets repeated reads at the end of an idle log skip the cache update
 
-    def read(self, start_offset: int, *, max_bytes: int, max_offset: int, min_one_batch: bool) -> FetchDataInfo:
+    def read(
+        self, start_offset: int, *, max_bytes: int, max_offset: int, min_one_batch: bool, stops_at_loss: bool
+    ) -> FetchDataInfo:
         """Locate complete batches without reading them. See `PartitionLog.read`."""
         state = self._state
         if state.is_closed:
@@ -73,8 +75,12 @@ class LogReader:
             state.ensure_local(start_offset)
             location = self._locate(start_offset)
             if location is None:
+                if stops_at_loss:
+                    self._ensure_no_loss(start_offset, log_end_offset)
                 return OFFSET_GAP
         segment, position = location
+        if stops_at_loss and (segment.damage or segment.base_offset > start_offset):
+            self._ensure_no_loss(start_offset, min(segment.log.base_offset_at(position), max_offset))
         max_position = segment.log.size if max_offset >= log_end_offset else self._max_position(segment, max_offset)
         end_position = max_position
         if segment.log.holes:
@@ -90,6 +96,27 @@ class LogReader:
             self._cache_end_position(segment, end_position, log_end_offset)
         region = segment.log.region(position, end_position)
         return FetchDataInfo(region, end_position - position, segment.base_offset, is_size_limited)
+
+    def _ensure_no_loss(self, start_offset: int, end_offset: int) -> None:
+        """Raise RecordsLost if a consumer may not skip these offsets, or CorruptBatch if a check must decide that."""
+        state = self._state
+        if start_offset >= end_offset:
+            return
+        for segment in state.segments.overlapping(start_offset, end_offset):
+            for lost in self.find_lost_offsets(segment):
+                if lost.start < end_offset and start_offset < lost.stop:
+                    raise RecordsLost(lost)
+            ends_in_gap = state.segment_end_offset(segment) <= end_offset
+            if ends_in_gap and state.reports_gaps and _is_unchecked(segment):
+                raise CorruptBatch(f"offsets are missing after {segment.log.path}")
+
+    def find_lost_offsets(self, segment: LogSegment) -> list[range]:
+        """Return the offsets in or after a segment at which consumers stop."""
+        state, found = self._state, []
+        for damage in segment.damage:
+            end_offset = state.segment_end_offset(segment) if damage.end_offset is None else damage.end_offset
+            found.append(state.filter_loss(range(damage.first_offset, end_offset)))
+        return [lost for lost in (*found, state.gap_after(segment)) if lost]
 
     def _locate(self, offset: int) -> tuple[LogSegment, int] | None:
         """Locate the first batch that ends at or above `offset` and cache the result."""
@@ -137,7 +164,7 @@ class LogReader:
         """Return a sealed segment that a failed read may have used and that has not been checked."""
         segments = self._state.segments
         for segment in segments.from_offset(start_offset)[:2] + segments.from_offset(max_offset)[:1]:
-            if not (segment.is_active or segment.is_checked or segment.has_pending_writes):
+            if _is_unchecked(segment):
                 return segment
         return None
 
@@ -192,6 +219,10 @@ class LogReader:
             if is_complete:
                 break
         return aborted
+
+
+def _is_unchecked(segment: LogSegment) -> bool:
+    return not (segment.is_active or segment.is_checked or segment.has_pending_writes)
 
 
 def _is_hole(segment: LogSegment, position: int) -> bool:

@@ -57,6 +57,7 @@ class LogState(LocalLog):
         "delivery",
         "epochs",
         "first_flushes",
+        "gaps",
         "has_journal",
         "is_dir_dirty",
         "is_parent_dir_dirty",
@@ -123,6 +124,8 @@ class LogState(LocalLog):
         self.roll_markers: tuple[int, ...] = ()
         self.first_flushes: FirstFlushes | None = None  # set for the current log of a partition
         self.may_have_been_compacted = True  # cleared by loading a log that has no cleaner checkpoint
+        # Missing segments that checks have found. A gap alone is too little evidence to change any transaction.
+        self.gaps: tuple[range, ...] = ()
         self.last_flush_ms = clock.now_ms()  # written by flush
         self.on_rolled: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
         self.on_writeback_due: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
@@ -174,6 +177,28 @@ class LogState(LocalLog):
     def may_have_gaps(self) -> bool:
         """Whether compaction can explain offsets that are missing between two segments."""
         return self.may_have_been_compacted or self.config.is_compact
+
+    @property
+    def is_contiguous(self) -> bool:
+        """Whether a gap between offsets is a loss, because neither compaction nor a mirror can explain it."""
+        return not (self.may_have_gaps or self.config.first_local_epoch > 0)
+
+    @property
+    def reports_gaps(self) -> bool:
+        """Whether any gap between segments is a loss. Without a journal, a power failure also leaves such gaps."""
+        return self.config.journal_enable and not self.config.is_cache and self.is_contiguous
+
+    def gap_after(self, segment: LogSegment) -> range:
+        """Return the undeleted offsets of a missing segment after `segment`, unless their loss has been accepted."""
+        for gap in self.gaps:
+            if gap.stop == self.segment_end_offset(segment) and not segment.is_active:
+                return self.filter_loss(gap)
+        return range(0)
+
+    def filter_loss(self, offsets: range) -> range:
+        """Return the lost offsets that are not deleted, or none if lost.offsets.accepted covers those."""
+        lost = range(max(offsets.start, self.offsets.log_start_offset), offsets.stop)
+        return range(0) if self.config.accepts_loss(self.tp.partition, lost) else lost
 
     def reset(self) -> None:
         """Discard the loaded segments and producer state so that loading can restart."""

@@ -345,6 +345,8 @@ class RangeUpload(FileUpload):
             raise CheckPending(segment.log.path)
         if segment.damage:
             raise CorruptRecord(f"{segment.log.path} is damaged: {segment.damage[0].describe()}")
+        if state.gap_after(segment):
+            raise CorruptRecord(f"the segment after {segment.log.path} is missing")
         # Without damage, a hole can only be unused space at the end of the file.
         size = segment.log.holes[0][0] if segment.log.holes else segment.size
         super().__init__(state.fs, segment.log.path, size, offsets, log.epoch_entries(), segment.index_interval_bytes)

@@ -4,14 +4,16 @@
   adds diverging epochs. v13 adds topic ids and v16 node endpoints. The replica fields of v17 and v18 are ignored.
 - Records are sent as file regions and are never read here. Only whole batches are returned, whereas Kafka may truncate
   the last one.
-- If only damaged or missing batches remain below the end offset, an empty batch moves the consumer to that offset.
+- A fetch at lost offsets is CORRUPT_MESSAGE until lost.offsets.accepted lists them. The error does not end the wait,
+  because some clients retry without a backoff. If no batch remains below the end offset, an empty batch moves the
+  consumer to that offset.
 - On a topic with delivery.mode=scheduled, a batch is hidden until it is due, that is, until its timestamp has passed. A
   read stops at the first hidden batch (the delivery watermark). The reported high watermark and last stable offset are
   unaffected. A delayed fetch completes once enough data is due.
 - Offsets below the local log start are read from the cache of the remote tier, for any number of partitions. A fetch
   with such a partition responds as soon as it has any records, and otherwise waits for at least
-  remote.fetch.max.wait.ms. A failed remote read is KAFKA_STORAGE_ERROR, which clients retry at the same offset. Unlike
-  other errors it does not end the wait, because some clients retry without a backoff.
+  remote.fetch.max.wait.ms. A failed remote read is KAFKA_STORAGE_ERROR, which clients retry at the same offset, unless
+  the object is missing or corrupt. It does not end the wait either.
 - In a cluster, a fetch keeps waiting while its partition is being opened. A broker without its lease returns records,
   but NOT_LEADER_OR_FOLLOWER instead of any result that depends on where the log ends.
 - The first partition with data returns at least one batch regardless of size limits, so that a consumer cannot get
@@ -22,7 +24,7 @@
 - A request with a replica id needs CLUSTER_ACTION instead, and never gets records, because there are no followers.
 - The console reads with the debugging replica id (-2). Unlike in Kafka, such a fetch lists the aborted transactions at
   either isolation level. It also returns batches that are not due if the client has ALTER_CONFIGS on the topic, which
-  would allow it to disable scheduled delivery anyway.
+  would allow it to disable scheduled delivery anyway. Its error for lost offsets has their range in place of the log's.
 
 A fetch that finds less than min_bytes waits in the purgatory until one of its partitions changes or max_wait_ms
 expires.
@@ -81,6 +83,7 @@ from odradek.storage.errors import (
     CheckPending,
     OffsetInRemoteTier,
     OffsetOutOfRange,
+    RecordsLost,
     RemoteStorageError,
     StorageError,
     StorageFailure,
@@ -108,7 +111,7 @@ FREE_MEMORY_DIVISOR: Final = 64
 DISK_WAIT_MS: Final = 1_000
 """A fetch without records waits this long for a slow disk or a segment check, even if its max_wait_ms is lower."""
 
-_TRANSIENT_ERRORS: Final = (RemoteStorageError, PartitionOpening, LeaseExpired, HighWatermarkBehind)
+_TRANSIENT_ERRORS: Final = (RecordsLost, RemoteStorageError, PartitionOpening, LeaseExpired, HighWatermarkBehind)
 """These do not end the wait."""
 
 _READ_ORDER: Final = attrgetter("order")
@@ -549,7 +552,7 @@ class _FetchReader:
             local_offset = self._read_remote(partition, offset, max_bytes, max_offset, result)
             if local_offset < 0:
                 return
-            records = self._read_local(partition, local_offset, max_bytes, max_offset, result)
+            records = self._read_local(partition, local_offset, max_bytes, max_offset, result, is_after_gap=True)
         # 5. Do not wait for bytes that another read of this partition could not add.
         if 0 < self.bytes_read < self._min_bytes and offset < max_offset and records is not None:
             self._limit_wait(partition, cached, records, max_bytes)
@@ -577,12 +580,21 @@ class _FetchReader:
         return max_offset
 
     def _read_local(
-        self, partition: Partition, offset: int, max_bytes: int, max_offset: int, result: PartitionData
+        self,
+        partition: Partition,
+        offset: int,
+        max_bytes: int,
+        max_offset: int,
+        result: PartitionData,
+        is_after_gap: bool = False,
     ) -> FetchDataInfo | None:
         """Read from the local log into `result`. Return None if the aborted transactions are not known yet."""
         log = partition.log
-        records = log.read(offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=not self.bytes_read)
-        if records is OFFSET_GAP and not self._is_debugging:  # the console reports the gap instead
+        records = log.read(
+            offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=not self.bytes_read, stops_at_loss=True
+        )
+        is_gap = records is OFFSET_GAP or (is_after_gap and offset >= max_offset)
+        if is_gap and not self._is_debugging:  # the console reports the gap instead
             batch = build_placeholder(1, base_offset=max_offset - 1, leader_epoch=log.epoch_for_offset(max_offset - 1))
             result.records = MemoryRegion(bytes(batch), 0)
             self.bytes_read += len(batch)
@@ -663,6 +675,8 @@ class _FetchReader:
         if code is ErrorCode.KAFKA_STORAGE_ERROR and self._context.api_version < FIRST_VERSION_WITH_STORAGE_ERROR:
             code = ErrorCode.NOT_LEADER_OR_FOLLOWER
         result = create_result(cached.params.partition, code.value)
+        if isinstance(failure, RecordsLost) and self._is_debugging:
+            result.log_start_offset, result.high_watermark = failure.offsets.start, failure.offsets.stop
         if topic is None and isinstance(failure, NotLeader):  # the partition is not hosted
             topic = cached.topic if isinstance(cached.topic, str) else self._resolve_topic_id(cached.topic)
         leader = api.leader_hints.get_current_leader(topic, cached.params.partition, failure)

@@ -66,7 +66,7 @@ from odradek.protocol.messages.share_fetch import (
     ShareFetchRequest,
     ShareFetchResponse,
 )
-from odradek.storage.errors import CheckPending, RemoteStorageError, StorageError, StorageFailure
+from odradek.storage.errors import CheckPending, RecordsLost, RemoteStorageError, StorageError, StorageFailure
 
 MAX_MEMBER_ID_LENGTH: Final = 36
 RECORD_LIMIT_MODE: Final = 1
@@ -82,7 +82,7 @@ LOCK_HOLDER_WAIT_MS: Final = 100
 franz-go fetches again before it acknowledges, and cannot acknowledge until that fetch has a response.
 """
 
-_TRANSIENT_ERRORS: Final = (RemoteStorageError, PartitionOpening, LeaseExpired)
+_TRANSIENT_ERRORS: Final = (RecordsLost, RemoteStorageError, PartitionOpening, LeaseExpired)
 """These do not end the wait, because clients retry without a backoff."""
 _LEADER_ERRORS: Final = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.FENCED_LEADER_EPOCH)
 

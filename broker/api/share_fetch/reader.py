@@ -251,7 +251,7 @@ class ShareLogReader:
         local: FetchDataInfo | None = None
         aborted: list[tuple[int, int]] | None = None
         try:
-            local = log.read(first, max_bytes=log_bytes, max_offset=max_offset, min_one_batch=True)
+            local = log.read(first, max_bytes=log_bytes, max_offset=max_offset, min_one_batch=True, stops_at_loss=True)
             region = local.region
         except OffsetInRemoteTier:
             region, aborted, local_offset = require_remote_reader(self._fetch.remote_reader).read(

@@ -11,11 +11,15 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from enum import IntEnum
 from functools import cached_property
+from math import inf
 from typing import Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import AuthenticationError, BrokerConnectionError, ClientError, raise_for_error
+from odradek.broker.client.groups import fetch_committed_offsets, list_groups
 from odradek.broker.client.requests import BROKER_RESOURCE, TOPIC_RESOURCE, build_describe_configs
+from odradek.broker.client.share_groups import SHARE_PROTOCOL_TYPE, list_share_offsets
 from odradek.broker.security.http_client import ClientResponse, HttpClient, HttpClientError
 from odradek.broker.tools.cli.client_options import (
     add_connection_options,
@@ -39,6 +43,7 @@ MAX_BACKUP_AGE_S = 2 * 86_400
 MAX_SPACE_FRACTION = 0.8
 MAX_PROBLEMS = 5
 MAX_LISTED_NAMES = 3
+MAX_LISTED_GROUPS = 20
 TOPICS_PER_REQUEST = 1000
 CERTIFICATE_PROBLEMS = ("certificate_expired", "certificate_expiring")
 CHECKED_PROBLEMS = (*CERTIFICATE_PROBLEMS, "disk_fills_soon", "broker_silent", "cluster_shrank")
@@ -173,9 +178,34 @@ class _Report:
             checks.append(Check("incomplete", Level.WARNING, detail))
         for issue in health["issues"]:
             next_step = f"{issue['next_step']} {issue['command']}".strip()
+            message = issue["message"] + (self._name_waiting_groups(issue) if issue["kind"] == "records_lost" else "")
             if issue["kind"] not in CHECKED_PROBLEMS or issue["node_id"] is not None:
-                checks.append(Check("problem", Level[issue["level"].upper()], issue["message"], next_step))
+                checks.append(Check("problem", Level[issue["level"].upper()], message, next_step))
         return list(dict.fromkeys(checks))  # several brokers can report the same problem
+
+    def _name_waiting_groups(self, issue: dict[str, Any]) -> str:
+        """Return a sentence with the groups whose offset is not above the last lost one."""
+        tp, last_offset = TopicPartition(issue["topic"], issue["record_partition"]), issue["record_offset"]
+        try:
+            names = [name for name, offsets in self._group_offsets.items() if offsets.get(tp, inf) <= last_offset]
+        except ClientError as error:
+            return f" The groups are unknown: {error.message}"
+        return f" Groups that have not passed them: {format_names(names, MAX_LISTED_GROUPS) or 'none'}."
+
+    @cached_property
+    def _group_offsets(self) -> dict[str, dict[TopicPartition, int]]:
+        """The committed offsets of each group. Those of a share group are its start offsets."""
+        offsets = {}
+        for group in list_groups(self._client, protocol_types=None):
+            if group.protocol_type == SHARE_PROTOCOL_TYPE:
+                shared = list_share_offsets(self._client, group.group_id).items()
+                offsets[group.group_id] = {
+                    tp: each.start_offset for tp, each in shared if each.start_offset is not None
+                }
+            else:
+                committed = fetch_committed_offsets(self._client, group.group_id).items()
+                offsets[group.group_id] = {tp: each.offset for tp, each in committed}
+        return offsets
 
     def _get(self, url: str) -> ClientResponse:
         config = self._client.config

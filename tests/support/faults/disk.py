@@ -1,10 +1,13 @@
 """Helpers for storage tests that stop a broker, modify its files and restart it."""
 
+import json
+import shlex
 import time
 from collections.abc import Mapping
 from pathlib import Path
 
 from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import cli
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
@@ -69,6 +72,22 @@ def replace_log(broker: BrokerProcess, topic: str, segments: Mapping[int, bytes]
 
 def fetch_record_values(client: RawClient, topic: str) -> list[bytes | None]:
     return [record.value for record in batches.parse_records(client.fetch_all(topic))]
+
+
+def accept_loss(broker: BrokerProcess, topic: str) -> str:
+    """Run the command that `odradek status` prints for a topic's lost offsets, and return the problem's text."""
+
+    def find_problem() -> dict[str, str] | None:
+        url = f"http://{broker.host}:{broker.http_port}"
+        checks = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)[
+            "checks"
+        ]
+        return next((check for check in checks if f" --topic={topic} " in check["nextStep"]), None)
+
+    problem = eventually(find_problem, what=f"the lost offsets of {topic}")
+    cli.run(*shlex.split(problem["nextStep"].partition(": odradek ")[2]), bootstrap=broker.bootstrap)
+    eventually(lambda: not find_problem(), what="the acceptance")
+    return problem["detail"]
 
 
 class IdempotentProducer:

@@ -183,6 +183,7 @@ FIELD_CASES = (
     boolean_field("delivery_schedule_monotonic", "delivery.schedule.monotonic"),
     boolean_field("key_schema_validation", "confluent.key.schema.validation"),
     boolean_field("value_schema_validation", "confluent.value.schema.validation"),
+    FieldCase("lost_offsets_accepted", "lost.offsets.accepted", (), frozenset(), ("0:1-2,1:5-5",) * 4, ("*", "0:1")),
     FieldCase("mirror_name", "mirror.name", (), "", ("m",) * 4),
     numeric_field("mirror_promotion_epoch", "mirror.promotion.epoch", (), 0, -1),
     # Static broker configs.

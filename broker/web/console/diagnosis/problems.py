@@ -94,11 +94,17 @@ class Problem(Enum):
         "for odradek repair. Then restart.",
         "The broker cannot open the log, so clients can neither produce nor consume.",
     )
+    RECORDS_LOST = ProblemType(
+        _ERROR,
+        "",
+        "If you cannot restore the records, this command accepts their loss, so that consumers skip them:",
+        "Consumers, share groups and mirrors get an error at these offsets, and cannot pass them.",
+    )
     PARTITION_DAMAGED = ProblemType(
         _ERROR,
         "LogDamaged",
         "Check the disk, then run odradek repair as the guide “Recover from corruption” describes.",
-        "Part of the log is corrupt. Consumers skip the damaged offsets, and the log cannot be compacted or moved.",
+        "Part of the log is corrupt or missing, so the log cannot be compacted or moved.",
     )
     BATCHES_RESTORED = ProblemType(
         _WARNING,
@@ -359,8 +365,8 @@ class Problem(Enum):
     REMOTE_SEGMENT_DAMAGED = ProblemType(
         _ERROR,
         "RemoteSegmentDamaged",
-        "Check the bucket's lifecycle rules, and put the object back. Skip the segment only if no copy exists.",
-        "An object is missing or fails validation. Consumers cannot read past it.",
+        "Check the bucket's lifecycle rules, and put the object back. Accept the loss only if no copy exists.",
+        "An object is missing or fails validation.",
     )
     COPY_FAILING = ProblemType(
         _ERROR,

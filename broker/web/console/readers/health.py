@@ -11,7 +11,7 @@ from odradek import _compiled
 from odradek._version import VERSION
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.coordinators import Coordinators
-from odradek.broker.monitoring.damage import find_damaged_partitions
+from odradek.broker.monitoring.damage import find_damaged_partitions, find_lost_offsets
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
 from odradek.broker.web.console.diagnosis.disks import BUDGET_EXHAUSTED, describe_disk_usage
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, get_visibility
@@ -96,6 +96,7 @@ def check_broker(components: MonitoredComponents) -> Iterator[Finding]:
     yield from check_access(components)
     yield from _check_remote_tier(components)
     yield from _check_partitions(components)
+    yield from _check_lost_offsets(components)
     if (coordinators := components.get_coordinators()) is not None:
         yield from _check_coordinators(coordinators, is_serving=not components.describe_unavailability())
     yield from _check_dead_letters(components)
@@ -205,6 +206,25 @@ def _check_partitions(components: MonitoredComponents) -> Iterator[Finding]:
     if count := components.log_manager.stats.restored_batches:
         message = f"The broker has corrected {pluralize(count, 'damaged batch', 'es')} since it started"
         yield Finding(Problem.BATCHES_RESTORED, message, Visibility.EVERYTHING)
+
+
+def _check_lost_offsets(components: MonitoredComponents) -> Iterator[Finding]:
+    """Report each partition with a command for its whole topic, because the command replaces the config's value."""
+    lost = find_lost_offsets(components)
+    entries: dict[str, set[str]] = {}
+    for log, ranges in lost.items():
+        accepted = entries.setdefault(log.tp.topic, set(log.config.lost_offsets_accepted))
+        accepted.update(f"{log.tp.partition}:{each.start}-{each[-1]}" for each in ranges)
+    configs = {topic: f"lost.offsets.accepted=[{','.join(sorted(values))}]" for topic, values in entries.items()}
+    for log, ranges in lost.items():
+        (topic, partition), offsets = log.tp, ", ".join(f"{each.start}-{each[-1]}" for each in ranges)
+        yield Finding(
+            Problem.RECORDS_LOST,
+            f"Consumers of {log.tp} stop at the lost offsets {offsets}",
+            topic=topic,
+            command=f"odradek configs alter --topic={topic} --add-config '{configs[topic]}'",
+            record=(partition, ranges[-1][-1]),
+        )
 
 
 def _check_coordinators(coordinators: Coordinators, *, is_serving: bool) -> Iterator[Finding]:

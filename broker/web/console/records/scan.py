@@ -343,6 +343,14 @@ class RecordScanner:
             if log_start_offset <= offset:
                 raise PartitionUnavailable(ErrorCode.OFFSET_OUT_OF_RANGE.name)
             self._update(partition, start=log_start_offset)
+        elif result.error_code == ErrorCode.CORRUPT_MESSAGE and result.high_watermark > offset:
+            lost = range(result.log_start_offset, result.high_watermark)
+            if self._state.is_backward and lost.stop < remaining.end:
+                self._update(partition, window=remaining.end - lost.stop)
+            elif not self._state.is_backward and lost.start >= remaining.end:
+                self._update(partition, start=remaining.end)
+            else:
+                self._skip_unreadable(partition, min(lost.start, remaining.end - 1), lost.stop, "the log is damaged")
         elif result.error_code:
             raise PartitionUnavailable(ErrorCode.for_code(result.error_code).name)
         elif result.high_watermark < remaining.end:

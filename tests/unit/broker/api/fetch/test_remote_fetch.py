@@ -308,7 +308,7 @@ async def test_the_index_of_another_segment_is_an_error(tiered: TieredHost, cons
     await consumer.fetch_partition(("t", 0, 0))
     await tiered.settle()
     data = await consumer.fetch_partition(("t", 0, 0))
-    assert (data.error_code, offsets(data)) == (ErrorCode.KAFKA_STORAGE_ERROR, [])
+    assert (data.error_code, offsets(data)) == (ErrorCode.CORRUPT_MESSAGE, [])
 
 
 async def test_a_read_stops_at_a_batch_that_is_not_due(tiered: TieredHost, consumer: Consumer) -> None:
@@ -347,7 +347,7 @@ async def test_a_damaged_object_is_an_error_until_it_is_repaired(
     if not is_missing:
         objects[key] = intact[:30] + bytes([intact[30] ^ 1]) + intact[31:]
     for _ in range(3):
-        assert await fetch_error(tiered, consumer, 4) == ErrorCode.KAFKA_STORAGE_ERROR
+        assert await fetch_error(tiered, consumer, 4) == ErrorCode.CORRUPT_MESSAGE
     assert list(tiered.stats.damaged_segments) == [(segment.partition, 4)]
     assert [request.key for request in tiered.store.requests].count(key) == 1  # the backoff has not passed
     assert [record.levelno for record in caplog.records if "remote" in record.name] == [logging.ERROR]
@@ -359,7 +359,7 @@ async def test_a_damaged_object_is_an_error_until_it_is_repaired(
 
 
 @pytest.mark.parametrize("damage", ["object", "hole", "last segment", "no catalog"])
-async def test_damage_is_never_skipped_and_is_reported_until_it_is_deleted(
+async def test_damage_is_an_error_and_is_reported_until_it_is_deleted(
     tiered: TieredHost, consumer: Consumer, damage: str
 ) -> None:
     partition = tiered.create("t")
@@ -371,13 +371,36 @@ async def test_damage_is_never_skipped_and_is_reported_until_it_is_deleted(
         partition.log.attach_remote_log(None)
     else:
         partition.log.remote.replace(segments[1:2] if damage == "hole" else segments[1:], ())
+    expected = ErrorCode.KAFKA_STORAGE_ERROR if damage == "no catalog" else ErrorCode.CORRUPT_MESSAGE
     for offset in (4, 5):
-        assert await fetch_error(tiered, consumer, offset) == ErrorCode.KAFKA_STORAGE_ERROR
+        assert await fetch_error(tiered, consumer, offset) == expected
     await tiered.reader.run_maintenance()
     assert len(tiered.stats.damaged_segments) == 1
     partition.delete_records(12)
     await tiered.reader.run_maintenance()
     assert not tiered.stats.damaged_segments
+
+
+@pytest.mark.parametrize(("damage", "kept"), [("object", []), ("index", []), ("hole", []), ("chunk", [6, 7])])
+@pytest.mark.parametrize("segment_count", [2, 3])
+async def test_an_accepted_loss_skips_only_unreadable_records(
+    tiered: TieredHost, consumer: Consumer, damage: str, kept: list[int], segment_count: int
+) -> None:
+    partition = tiered.create("t")
+    segment, objects = fill(tiered, partition, segments=segment_count)[1], tiered.store.objects
+    assert partition.log.remote is not None
+    if damage == "hole":
+        partition.log.remote.replace([segment], ())
+    elif damage == "chunk":
+        objects[data_range(segment).key] = b"x" + objects[data_range(segment).key][1:]
+    else:
+        del objects[(data_range if damage == "object" else read_index_range)(segment).key]
+    for accepted in ("1:4-7", "0:4-6", "0:5-7"):
+        tiered.host.configure("t", replace(TIERED, lost_offsets_accepted=frozenset([accepted])))
+        assert await fetch_error(tiered, consumer, 4) == ErrorCode.CORRUPT_MESSAGE
+    tiered.host.configure("t", replace(TIERED, lost_offsets_accepted=frozenset(["0:4-7"])))
+    end_offset = partition.log.log_end_offset
+    assert await consume(consumer, end_offset) == [0, 1, 2, 3, *kept, *range(8, end_offset)]
 
 
 async def test_an_outage_is_a_delayed_retriable_error_and_not_damage(tiered: TieredHost, consumer: Consumer) -> None:

@@ -10,7 +10,7 @@ import pytest
 from odradek.broker.partition.partition import Partition
 from odradek.broker.remote import cache, downloads
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError
+from odradek.storage.errors import RecordsLost, RemoteStorageError
 from odradek.storage.remote.layout import data_range, read_index_range
 from tests.support.harnesses.remote_reader import TieredHost
 from tests.support.runner.waiting import wait_until
@@ -137,7 +137,7 @@ async def test_damage_affects_only_its_own_segment_until_the_pack_is_restored(ti
     assert [partition.partition for partition, _ in tiered.stats.damaged_segments] == [damaged.tp.partition]
     tiered.store.objects["packs/0"] = data
     tiered.advance_seconds(downloads.MAX_BACKOFF_S)
-    with pytest.raises(CorruptRemoteObject):
+    with pytest.raises(RecordsLost):
         try_read(tiered, damaged)  # starts the retry
     await tiered.settle()
     assert try_read(tiered, damaged) and not tiered.stats.damaged_segments
