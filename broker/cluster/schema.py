@@ -47,7 +47,7 @@ _IS_FIRST_VERSION: Final = (
 """Earlier schemas also had the number 2. This function was the last addition."""
 _TABLE_EXISTS: Final = "SELECT 1 FROM pg_tables WHERE schemaname = 'odradek' AND tablename = $1"
 _TABLES_BY_PRIVILEGES: Final = {
-    "SELECT": "members migrations",
+    "SELECT": "members migrations origin",
     "SELECT UPDATE": "cluster",
     "SELECT INSERT": "linked_objects",
     "SELECT INSERT UPDATE": "writers",
@@ -158,6 +158,12 @@ async def check_store_kind(session: asyncpg.Connection, *, is_store_in_database:
             raise ClusterError(f"cluster {row['cluster_id']} keeps its records in {advice}")
 
 
+async def is_loaded_from_dump(session: asyncpg.Connection) -> bool:
+    """Return whether the tables were copied after the last `record_origin`. An older schema cannot show that."""
+    query = "SELECT 1 FROM odradek.origin WHERE table_oid = tableoid AND transaction_id = xmin"
+    return bool(await session.fetchval(_TABLE_EXISTS, "origin")) and not await session.fetchval(query)
+
+
 async def check_privileges(connection: DatabaseConnection) -> None:
     """Raise ClusterError, with the GRANT statements, if the role lacks a privilege that a running broker needs."""
     if missing := await connection.fetch(_MISSING_PRIVILEGES, *zip(*_TABLES_BY_PRIVILEGES.items(), strict=True)):
@@ -167,8 +173,8 @@ async def check_privileges(connection: DatabaseConnection) -> None:
 
 
 async def list_tables(session: asyncpg.Connection) -> list[str]:
-    """Return the unqualified names of the schema's tables."""
-    query = f"SELECT tablename FROM {_OWN_TABLES} ORDER BY tablename"
+    """Return the unqualified names of the schema's tables, except for the one whose content must not be copied."""
+    query = f"SELECT tablename FROM {_OWN_TABLES} WHERE tablename <> 'origin' ORDER BY tablename"
     return [row[0] for row in await session.fetch(query)]
 
 

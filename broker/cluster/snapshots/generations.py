@@ -16,6 +16,7 @@ import asyncpg
 
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.errors import ClusterError, DatabaseOutdated, DatabaseReplaced
+from odradek.broker.cluster.schema import is_loaded_from_dump
 from odradek.broker.cluster.snapshots.format import MAX_TIME_DIGITS, list_snapshots
 from odradek.broker.remote.store import ObjectStore
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
@@ -53,7 +54,7 @@ async def watch_generation(store: ObjectStore, generation: int, on_replaced: Cal
 
 
 async def check_database_is_current(context: ClusterContext, generation: int) -> None:
-    """Raise DatabaseOutdated if the database has been replaced or is older than the store. Does not retry an outage."""
+    """Raise DatabaseOutdated if the database is replaced, older than the store or a loaded dump. Does not retry."""
     await check_generation(context.store, generation)
     store_time = await read_store_time(context.store, generation)  # first, because running brokers advance both times
     [row] = await context.database.metadata_connection.fetch_once("SELECT * FROM odradek.cluster")
@@ -62,6 +63,11 @@ async def check_database_is_current(context: ClusterContext, generation: int) ->
             f"the database is older than {context.store.url}, as after restoring a backup, and may refer to deleted "
             "objects; run `odradek cluster restore` on an empty database to restore the latest snapshot, or "
             "`odradek cluster restore --from-database` to check this database and continue with it"
+        )
+    if await context.database.metadata_connection.run(is_loaded_from_dump):
+        raise DatabaseOutdated(
+            "the database was loaded from a dump, so it would reuse producer ids and lose records; "
+            "stop all brokers, and run `odradek cluster restore --from-database` with a broker's config"
         )
 
 

@@ -158,6 +158,7 @@ class DatabaseRestore:
             await _check_empty(session)
             snapshot = await self._load_chosen_snapshot(session, cluster_id, extend_deadline)
         await migrate(session, cluster_id)
+        await session.execute("SELECT odradek.record_origin()")
         await session.execute("SELECT odradek.fence_writer(writer_id, NULL) FROM odradek.writers WHERE is_live")
         missing_count = await self._compare_objects(session, extend_deadline)
         image = await self._rewrite_metadata(session, cluster_id)
