@@ -224,6 +224,36 @@ class DatabaseConnection:
         if not self._lock.locked():
             self.close()
 
+    async def close_if_broken(self) -> None:
+        """Drop the connection if it is idle and does not respond."""
+        if not self._lock.locked():
+            async with self._maintain(MIN_CHECK_INTERVAL_S):
+                if self._connection is not None:
+                    await self._connection.execute("SELECT 1")
+
+    async def open_if_idle(self) -> bool:
+        """Connect ahead of the next call, unless a call is running. Return False if that has failed."""
+        if self._lock.locked() or not (self._connection is None or self._connection.is_closed()):
+            return True
+        async with self._maintain(CONNECT_TIMEOUT_S):
+            self._connection, self._host_index = await self._connector.connect(self._name)
+            self.generation += 1
+            await self._configure(self._connection)
+        return self._connection is not None
+
+    @asynccontextmanager
+    async def _maintain(self, timeout_s: float) -> AsyncIterator[None]:
+        """Drop the connection if a step fails. The step is no call, so it neither sets nor clears `last_error`."""
+        async with self._lock:
+            try:
+                async with timeout(timeout_s):
+                    yield
+            except (*_FAILURES, asyncpg.PostgresError, ValueError, ClusterError):
+                self.close()
+            except asyncio.CancelledError:
+                self.close()
+                raise
+
     @contextmanager
     def _watch(self, scope: asyncio.Timeout, interval_s: float) -> Iterator[None]:
         """End the timeout of a call early if the connection is silent."""

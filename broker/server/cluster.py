@@ -219,7 +219,9 @@ class ClusterMode:
             health=self.health,
             is_balancing_enabled=runtime.static_resolver.get("auto.leader.rebalance.enable"),
         )
-        self.store_maintenance = StoreMaintenance(context, self.clock, lambda: self.membership.current)
+        self.store_maintenance = StoreMaintenance(
+            context, self.clock, runtime.expiry_clock, lambda: self.membership.current
+        )
         self.remote_monitor = RemoteTierMonitor(store=context.store, catalog=None, stats=self.remote_stats)
         self.cluster_monitor = ClusterMonitor(
             context=context,
@@ -265,7 +267,7 @@ class ClusterMode:
             # 1. Reject foreign data before anything is created in the database or the store.
             step("log directories", self._check_dirs),
             step("PostgreSQL", self._open_cluster),
-            step("clock synchronization", self.clock.wait_until_confirmed),
+            step("clock synchronization", self._synchronize_clocks),
             LifecycleStep("log directories", self._lock_dirs, shared.close_logs),
             shared.ports,
             step("object store", self._check_identities),
@@ -352,6 +354,7 @@ class ClusterMode:
             on_disk_full=self._shutdown.fail,
         )
         self._runtime.scheduler.schedule_periodic("write watchdog", WATCHDOG_INTERVAL_MS, watchdog.check)
+        self.context.tasks.spawn("connections", self._keep_connections_open())
         self.context.tasks.spawn("isolation", self._restart_when_isolated())
         listeners = build_network_config(self._runtime.static_resolver).listeners
         if self._runtime.authorizer is not None or any(each.uses_sasl or each.uses_tls for each in listeners):
@@ -387,6 +390,25 @@ class ClusterMode:
     def _restart_without_handover(self, reason: str) -> None:
         self._can_hand_over = False  # it would need the service that has failed
         self._shutdown.request_restart(reason)
+
+    async def _keep_connections_open(self) -> None:
+        """Reopen the permanent connections after each heartbeat, before other clients can take their slots."""
+        database, has_heartbeat = self.context.database, asyncio.Event()
+        self.membership.listeners.append(lambda _: has_heartbeat.set())
+        connections = [database.metadata_connection, database.catalog_connection, database.wal_connection]
+        if self.context.config.is_store_in_database:
+            connections += database.store_connections
+        generation = database.heartbeat_connection.generation
+        while True:
+            await has_heartbeat.wait()
+            has_heartbeat.clear()
+            previous_generation, generation = generation, database.heartbeat_connection.generation
+            if generation != previous_generation:  # the server's machine may have restarted, which closes no socket
+                for connection in connections:
+                    await connection.close_if_broken()
+            for connection in connections:
+                if not await connection.open_if_idle():
+                    break
 
     async def _restart_when_isolated(self) -> None:
         """Disconnect the clients, which then turn to the other brokers."""
@@ -427,6 +449,10 @@ class ClusterMode:
         if not self._cluster.is_store_claimed:  # otherwise the cache would get an id that a restore then replaces
             await claim_store(self.context, self._cluster, is_dry_run=True)
             await self.context.store.probe(runtime.config.node_id, is_strict=True)
+
+    async def _synchronize_clocks(self) -> None:
+        await self.clock.wait_until_confirmed()
+        self._runtime.expiry_clock.trust(self.clock)
 
     async def _lock_dirs(self) -> None:
         await self.storage.lock_dirs(self._cluster.cluster_id)

@@ -38,6 +38,7 @@ from odradek.broker.partition.manager import DirFailureCallback, PartitionHostin
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.descriptors import DescriptorShortageHandler
 from odradek.broker.runtime.executors import Executors, Pool, RunInExecutor
+from odradek.broker.runtime.expiry_clock import ExpiryClock
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.limits import (
     MIN_SOCKETS,
@@ -104,6 +105,7 @@ class RuntimeComponents:
         self.initial_topics = parse_initial_topics(self.config.initial_topics)
         self.replica_policy = LOCAL_REPLICAS  # of a single node; `odradek.testing` replaces it
         self.clock = environment.clock
+        self.expiry_clock = ExpiryClock(self.clock, environment.lease_clock_s)
         self.rng = environment.rng
         self.started_ns = self.clock.monotonic_ns()
         self.limits = ResourceLimits(build_resource_limits(static_resolver, environment.memory_bytes))
@@ -300,23 +302,23 @@ class MaintenanceComponents:
         self._is_cache = storage.is_cache
         self._is_cleaner_enabled = build_cleaner_config(runtime.static_resolver).enable
         self.checkpoints = CheckpointScheduler(
-            logs, partitions, storage.background_io.flusher, executors, clock, log_manager_config
+            logs, partitions, storage.background_io.flusher, executors, runtime.expiry_clock, log_manager_config
         )
         self.retention = RetentionManager(
             partitions=partitions,
             executors=executors,
-            clock=clock,
+            clock=runtime.expiry_clock,
             config=log_manager_config,
             checkpoints=self.checkpoints,
             is_cleaning=lambda tp: self.cleaner.is_cleaning(tp),
         )
-        self.strict_retention = StrictRetention(partitions, self.retention, self.checkpoints, clock)
+        self.strict_retention = StrictRetention(partitions, self.retention, self.checkpoints, runtime.expiry_clock)
         self.scrubber = LogScrubber(logs, partitions, executors, log_manager_config)
         self.cleaner = LogCleaner(
             logs=logs,
             partitions=partitions,
             executors=executors,
-            clock=clock,
+            clock=runtime.expiry_clock,
             rng=runtime.rng,
             config=lambda: build_cleaner_config(
                 runtime.dynamic_config.resolver(controller.image), runtime.environment.memory_bytes

@@ -80,6 +80,7 @@ class CoordinatorComponents:
             producer_ids=self.producer_ids,
             markers=self._marker_sender,
             now_ms=runtime.clock.now_ms,
+            expiry_now_ms=runtime.expiry_clock.now_ms,
             transaction_version=lambda: transaction_version(controller.image),
             run_in_executor=run_in_executor,
             limits=runtime.limits,
@@ -124,6 +125,7 @@ class CoordinatorComponents:
             internal_topics=internal_topics,
             verifier=self.verifier,
             now_ms=runtime.clock.now_ms,
+            expiry_now_ms=runtime.expiry_clock.now_ms,
             new_uuid=partial(random_member_uuid, runtime.rng),
             image=controller.get_image,
             consumer_config=DynamicConfigCache(

@@ -100,7 +100,7 @@ class RemoteComponents:
                 config=DynamicConfigCache(
                     runtime.dynamic_config, controller.get_image, build_remote_log_manager_config
                 ),
-                clock=runtime.clock,
+                clock=runtime.expiry_clock,
                 rng=runtime.rng,
             ),
             executors=runtime.executors,

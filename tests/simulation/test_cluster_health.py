@@ -308,7 +308,29 @@ def test_a_broker_with_a_wrong_clock_neither_leads_nor_deletes(
     simulate(scenario)
 
 
-def test_a_wrong_database_clock_stops_deletions_but_not_the_service(simulate: Callable[..., Result]) -> None:
+@pytest.mark.parametrize("persists", [False, True])
+def test_a_step_of_all_clocks_deletes_records_only_if_it_persists(
+    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch, persists: bool
+) -> None:
+    monkeypatch.setattr("odradek.broker.runtime.expiry_clock.CONFIRMATION_MS", 15_000)
+
+    async def scenario(simulation: Simulation) -> None:
+        await keep_writing(await start_cluster(simulation, EAGER_RETENTION), 3)
+        for error_ms, is_deleted in ((30 * DAY_MS, False), (30 * DAY_MS if persists else 0, persists)):
+            for machine in (simulation.database, *simulation.nodes):
+                machine.clock_error_ms = error_ms
+            await asyncio.sleep(12)
+            [[offset]] = simulation.database.query("SELECT max(log_start_offset) FROM odradek.partitions")
+            assert (offset != "0") == is_deleted
+
+    simulate(scenario)
+
+
+def test_a_wrong_database_clock_stops_deletions_but_not_the_service(
+    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("odradek.broker.runtime.expiry_clock.CONFIRMATION_MS", 10_000)
+
     async def scenario(simulation: Simulation) -> None:
         prober, objects = await start_cluster(simulation, EAGER_RETENTION), simulation.store.objects
         simulation.store.write("packs/garbage", b"")

@@ -12,6 +12,7 @@ from odradek.broker.cluster.clock import ClusterClock
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.database import Membership
 from odradek.broker.cluster.snapshots.snapshotter import Snapshotter
+from odradek.broker.runtime.expiry_clock import ExpiryClock
 
 
 class StoreMaintenance:
@@ -22,10 +23,17 @@ class StoreMaintenance:
         membership: Returns the live writers.
     """
 
-    def __init__(self, context: ClusterContext, clock: ClusterClock, membership: Callable[[], Membership]) -> None:
+    def __init__(
+        self,
+        context: ClusterContext,
+        clock: ClusterClock,
+        expiry_clock: ExpiryClock,
+        membership: Callable[[], Membership],
+    ) -> None:
         self._context = context
         self._clock = clock
-        self.retention = TotalRetention(context, clock)
+        self._expiry_clock = expiry_clock
+        self.retention = TotalRetention(context, expiry_clock)
         self.merger = SegmentMerger(context)
         self.collector = GarbageCollector(context, clock, membership)
         self.snapshotter = Snapshotter(context)
@@ -41,7 +49,8 @@ class StoreMaintenance:
 
     async def _collect_garbage(self) -> None:
         await self._clock.wait_until_confirmed()  # PostgreSQL's clock measures the deletion delay
-        await self.collector.run_once()
+        if not self._expiry_clock.is_ignoring_step():  # otherwise both clocks have jumped
+            await self.collector.run_once()
 
 
 async def _repeat(run: Callable[[], Awaitable[None]], interval_ms: int, initial_delay_ms: int = 0) -> None:

@@ -110,6 +110,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         log: Access to `__consumer_offsets`.
         verifier: Verifies transactional offset commits with the transaction coordinator.
         now_ms: Returns the time in epoch milliseconds.
+        expiry_now_ms: Replaces `now_ms` for the expiration of offsets.
         new_uuid: Generates the unique part of member ids.
         list_end_offsets: Provides the end offsets for the lag of share groups.
         run_in_executor: Computes large assignments and matches regexes off the event loop.
@@ -140,12 +141,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         persister: Persister,
         list_end_offsets: ListEndOffsets,
         run_in_executor: RunInExecutor,
+        expiry_now_ms: Callable[[], int] | None = None,
         limits: ResourceLimits | None = None,
         max_batch_bytes: int = 1_000_000,
         shards_move: bool = False,
     ) -> None:
         # Set before the base class is initialized, because shards depend on them.
         self._shards_move = shards_move
+        self._expiry_now_ms = expiry_now_ms or now_ms
         self._config = config
         self._image = image
         self._consumer_config = consumer_config
@@ -692,7 +695,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
     async def expire_offsets(self) -> None:
         """Delete offsets and groups past their retention."""
-        await self._submit_to_all_shards(lambda shard: shard.expire_offsets())
+        await self._submit_to_all_shards(lambda shard: shard.expire_offsets(self._expiry_now_ms()))
 
     def _expire_periodically(self) -> None:
         self._expiration_timer.start(self._config.offsets_retention_check_interval_ms)

@@ -469,7 +469,7 @@ class GroupCoordinatorShard:
             group.validate_offset_commit(request, is_transactional)
         elif request.generation_id >= 0:
             raise GroupIdNotFound(request.group_id)
-        if request.is_beyond_log_end is not None and self._is_recently_restored():
+        if request.is_beyond_log_end is not None and self._is_recently_restored(self._now_ms()):
             for key, committed in request.offsets:
                 if request.is_beyond_log_end(key, committed.offset):
                     raise ApiError(ErrorCode.OFFSET_OUT_OF_RANGE, "the backup did not contain the committed records")
@@ -489,10 +489,10 @@ class GroupCoordinatorShard:
         records = [offset_record(key, committed) for key, committed in accepted]
         return CoordinatorResult(codes, records, timestamp_ms=now_ms, needs_sync=is_transactional)
 
-    def _is_recently_restored(self) -> bool:
+    def _is_recently_restored(self, now_ms: int) -> bool:
         """Return whether a backup was restored within `offsets.retention.minutes`. Old consumers may still return."""
         restored_ms = get_restored_ms(self._image())
-        return restored_ms > 0 and self._now_ms() - restored_ms < self._config.offsets_retention_minutes * 60_000
+        return restored_ms > 0 and now_ms - restored_ms < self._config.offsets_retention_minutes * 60_000
 
     def _check_limits(self, request: CommitRequest, is_transactional: bool) -> list[ErrorCode]:
         """Return an error code per offset, and charge the state budget for the accepted ones."""
@@ -572,14 +572,13 @@ class GroupCoordinatorShard:
             self._stats.offset_deletions += 1
             yield tombstone
 
-    def expire_offsets(self) -> CoordinatorResult[None]:
+    def expire_offsets(self, now_ms: int) -> CoordinatorResult[None]:
         """Delete expired offsets, and empty groups that have no offsets left. A restore restarts their retention."""
-        if self._is_recently_restored():
+        if self._is_recently_restored(now_ms):
             return CoordinatorResult(None)
-        return bulk_result(None, self._expired_tombstones())
+        return bulk_result(None, self._expired_tombstones(now_ms))
 
-    def _expired_tombstones(self) -> Iterator[CoordinatorRecord]:
-        now_ms = self._now_ms()
+    def _expired_tombstones(self, now_ms: int) -> Iterator[CoordinatorRecord]:
         retention_ms = self._config.offsets_retention_minutes * 60_000
         offset_count = group_count = 0
         for group in list(self.all_groups()):

@@ -91,6 +91,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     Args:
         log: Access to `__transaction_state`.
         now_ms: Returns the time in epoch milliseconds.
+        expiry_now_ms: Replaces `now_ms` for the expiration of transactional ids.
         transaction_version: Returns the finalized transaction.version.
         run_in_executor: Runs regex matching off the event loop.
         limits: Memory limits. None disables them.
@@ -120,6 +121,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         now_ms: Callable[[], int],
         transaction_version: Callable[[], int],
         run_in_executor: RunInExecutor,
+        expiry_now_ms: Callable[[], int] | None = None,
         limits: ResourceLimits | None = None,
         max_batch_bytes: int = 1_000_000,
         min_producer_id: int = 0,
@@ -131,6 +133,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         self._has_journal = has_journal
         self._min_producer_id = min_producer_id
         self._shards_move = shards_move
+        self._expiry_now_ms = expiry_now_ms or now_ms
         self._completions: dict[str, asyncio.Task[None]] = {}  # of prepared transactions, by transactional id
         limits = limits or ResourceLimits()
         self._threads = limits.coordinator_threads
@@ -510,7 +513,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
 
     async def expire_transactional_ids(self) -> None:
         """Delete the ids that have been idle for transactional.id.expiration.ms."""
-        used_before_ms = self._now_ms() - self._config.transactional_id_expiration_ms
+        used_before_ms = self._expiry_now_ms() - self._config.transactional_id_expiration_ms
         async for shard in sliced(self.shards()):
             ids = [idle async for idle in sliced(shard.list_idle_ids(used_before_ms)) if idle is not None]
             if ids and (count := await self._expire(ids, used_before_ms)):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Callable, Container, Iterable
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, cast
@@ -90,6 +91,7 @@ class _ControlledBroker(Broker):
 
     def _create_mode(self) -> BrokerMode:
         self._runtime.replica_policy = _AnyFactorPolicy()
+        self._runtime.expiry_clock.max_step_ms = sys.maxsize  # the steps of `_OffsetClock` are deliberate
         return super()._create_mode()
 
     @property

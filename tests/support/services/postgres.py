@@ -27,10 +27,10 @@ class Postgres(PostgresServer):
         find_program("initdb")
         super().__init__(settings, port=free_port(), needs_password=False)
 
-    def run(self, program: str, *arguments: object) -> str:
+    def run(self, program: str, *arguments: object, cwd: object = "/") -> str:
         """Run one of PostgreSQL's programs and return its output."""
         command = [find_program(program), *map(str, arguments)]
-        result = subprocess.run(command, capture_output=True, text=True, check=False, **self._options)
+        result = subprocess.run(command, capture_output=True, text=True, check=False, **self._options | {"cwd": cwd})
         assert result.returncode == 0, f"{program} failed: {result.stdout}{result.stderr}"
         return result.stdout
 
