@@ -101,7 +101,8 @@ class MetadataImageBuilder:
         self._next_producer_id = base.next_producer_id
         self._transaction_records: list[tuple[MetadataRecord, int]] | None = None
         self.transaction_start_offset = -1
-        self.removed_tiered_ids: set[bytes] = set()  # includes topics that are not in the base image
+        self.removed_ids: set[bytes] = set()  # includes topics that are not in the base image
+        self.removed_tiered_ids: set[bytes] = set()
 
     def replay(self, record: MetadataRecord, offset: int) -> None:
         """Apply one record.
@@ -324,6 +325,7 @@ class MetadataImageBuilder:
     def _replay_remove_topic(self, record: RemoveTopicRecord, offset: int) -> None:
         builder = self._get_or_create_topic_builder(record.topic_id, record, offset)
         del self._topic_builders[record.topic_id]
+        self.removed_ids.add(record.topic_id)
         if builder.base is not None:
             self._deleted_topics[record.topic_id] = builder.base
         self._changed_topic_ids[builder.name] = None

@@ -217,6 +217,7 @@ class MetadataLog:
         # Changed by load and begin_epoch.
         self.epoch = 0
         self._quorum_records = QuorumRecords(0, None)
+        self.removed_ids: frozenset[bytes] = frozenset()
         self.removed_tiered_ids: frozenset[bytes] = frozenset()
         # Changed by every append and snapshot.
         self._metadata_version = MAX_METADATA_VERSION_LEVEL
@@ -266,6 +267,7 @@ class MetadataLog:
                 self._fs.unlink(f"{self._directory}/{entry.name}")
         self._quorum_records = replayed.quorum_records
         self.removed_tiered_ids = replayed.removed_tiered_ids
+        self.removed_ids = replayed.removed_ids - image.topics_by_id.keys()  # a mirror can bring an id back
         self.records_since_snapshot = image.end_offset - replayed.snapshot_end_offset
         self.bytes_since_snapshot = replayed.bytes_since_snapshot
         self._metadata_version = image.features.get(METADATA_VERSION, MAX_METADATA_VERSION_LEVEL)

@@ -35,8 +35,10 @@ class ReplayedMetadata(NamedTuple):
     has_open_transaction: bool
     snapshot_end_offset: int
     bytes_since_snapshot: int
+    removed_ids: frozenset[bytes]
+    """The topics that were deleted after the snapshot."""
     removed_tiered_ids: frozenset[bytes]
-    """The topics that were deleted after the snapshot, if their configs show that they may have been tiered."""
+    """Those of them whose configs show that they may have been tiered."""
 
 
 def replay_metadata(fs: FileSystem, directory: str, cluster_id: str) -> ReplayedMetadata:
@@ -71,6 +73,7 @@ def replay_metadata(fs: FileSystem, directory: str, cluster_id: str) -> Replayed
         has_open_transaction=builder.transaction_start_offset >= 0,
         snapshot_end_offset=base.end_offset,
         bytes_since_snapshot=size_bytes,
+        removed_ids=frozenset(builder.removed_ids),
         removed_tiered_ids=frozenset(builder.removed_tiered_ids),
     )
 

@@ -83,7 +83,7 @@ class SingleNodeMode:
             rng=runtime.rng,
             run_in_executor=storage.run_metadata_io,
             tasks=TaskOwner("controller", self._on_metadata_failure),
-            can_snapshot=lambda: self._remote is None or self._remote.can_snapshot(),
+            can_snapshot=self._can_snapshot,
         )
         self._dir_reporter: LogDirReporter = LogDirReporter(
             logs=storage.logs,
@@ -122,6 +122,12 @@ class SingleNodeMode:
     def _create_hosting(self, partitions: PartitionManager, logs: LogManager) -> SingleNodeHosting:
         self._hosting = SingleNodeHosting(partitions, logs=logs, node_id=self._runtime.config.node_id)
         return self._hosting
+
+    def _can_snapshot(self) -> bool:
+        """A snapshot hides topic deletions, which startup needs until their effects are durable."""
+        if self.storage.logs.deleted_logs.has_unsynced_renames():
+            return False
+        return self._remote is None or self._remote.can_snapshot()
 
     def _on_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> None:
         if (journal := self._journals.get(log_dir.disk)) is not None:
@@ -225,6 +231,7 @@ class SingleNodeMode:
         storage.metadata_dir.mark_loaded(METADATA_LOG_KIND)
         try:
             self.controller.load(log)
+            storage.logs.deleted_logs.deleted_topic_ids = log.removed_ids
             await shared.apply_configs()
             storage.metadata_dir.persist_meta_properties()
         except BaseException:

@@ -456,7 +456,7 @@ class LogManager:
             for tp, log in list(log_dir.offline_logs.items()):
                 if not is_assigned_replica(tp, log.topic_id):
                     del log_dir.offline_logs[tp]
-                    self._renamer.mark_unloaded_log_stray(tp, log.path, log_dir)
+                    self._renamer.mark_unloaded_log_stray(tp, log.path, log_dir, log.topic_id)
 
     def reconcile_future_logs(
         self, is_assigned_replica: IsAssignedReplica, get_directory_id: DirectoryIdLookup
@@ -608,7 +608,7 @@ class LogManager:
         """Close a partition's current and future logs, rename them to `-delete` and schedule their deletion.
 
         The rename becomes durable with the next purge of `deleted_logs`. If power fails before then, startup finds
-        the log under its old name and marks it as stray. In-flight reads keep their files open and can complete.
+        the log under its old name and deletes it again. In-flight reads keep their files open and can complete.
 
         Args:
             delay_ms: Delay before the files are unlinked.

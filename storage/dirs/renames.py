@@ -119,9 +119,12 @@ class LogDeletionQueue:
     """Logs that were renamed to `-delete` and are waiting for their deletion delay to expire.
 
     The rename is made durable before any file is unlinked. Deleted segments of live logs have a separate queue.
+
+    Attributes:
+        deleted_topic_ids: The topics whose deletion startup has found in the metadata log.
     """
 
-    __slots__ = ("_fs", "_pending", "_postponed_renames", "_registry", "_unsynced_dirs")
+    __slots__ = ("_fs", "_pending", "_postponed_renames", "_registry", "_unsynced_dirs", "deleted_topic_ids")
 
     def __init__(self, fs: FileSystem, registry: LogRegistry) -> None:
         self._fs = fs
@@ -129,6 +132,7 @@ class LogDeletionQueue:
         self._pending: list[tuple[int, LogDir, str]] = []  # (monotonic due time, log directory, path)
         self._unsynced_dirs: set[LogDir] = set()  # directories with renames since their last fsync
         self._postponed_renames: list[tuple[LogDir, str, str]] = []  # (log directory, path, target)
+        self.deleted_topic_ids: frozenset[bytes] = frozenset()
 
     def postpone_rename(self, log_dir: LogDir, path: str, target: str) -> None:
         """Defer a rename to `-delete` or `-stray` that failed with ENOSPC. A later purge retries it."""
@@ -137,6 +141,10 @@ class LogDeletionQueue:
     def has_postponed_renames(self, log_dir: LogDir) -> bool:
         """Return whether a deleted or stray log in `log_dir` still has its old name."""
         return any(entry[0] is log_dir for entry in list(self._postponed_renames))
+
+    def has_unsynced_renames(self) -> bool:
+        """Return whether a rename in an online directory waits for its fsync."""
+        return any(log_dir.is_online for log_dir in list(self._unsynced_dirs))
 
     def ensure_name_is_free(self, log_dir: LogDir, tp: TopicPartition) -> None:
         """Raise a transient StorageFailure if a deleted or stray log still has the partition's name. Thread-safe.
@@ -276,19 +284,33 @@ class LogRenamer:
         self.deleted_logs.schedule(monotonic_ms(self._clock) + delay_ms, log_dir, log.path)
 
     def mark_stray(self, log: PartitionLog, log_dir: LogDir) -> None:
-        """Close a log and rename it to `-stray`, later if the disk is full. A failure is logged instead of raised."""
-        log.close_without_flush()  # The log will not be served again, so it needs no flush.
-        self.mark_unloaded_log_stray(log.tp, log.path, log_dir)
+        """Close a log and rename it to `-stray`, later if the disk is full. A failure is logged instead of raised.
 
-    def mark_unloaded_log_stray(self, tp: TopicPartition, path: str, log_dir: LogDir) -> None:
+        If a crash has interrupted the deletion of the log's topic, the log is deleted instead. After a clean shutdown,
+        an operator may have put it back, so it is kept.
+        """
+        log.close_without_flush()  # The log will not be served again, so it needs no flush.
+        self.mark_unloaded_log_stray(log.tp, log.path, log_dir, log.topic_id)
+
+    def mark_unloaded_log_stray(
+        self, tp: TopicPartition, path: str, log_dir: LogDir, topic_id: bytes | None = None
+    ) -> None:
         """Like `mark_stray`, for the directory of a log that is not open."""
-        logger.warning("renaming stray log partition=%s dir=%s", tp, path)
+        is_deleted = topic_id in self.deleted_logs.deleted_topic_ids and not log_dir.had_clean_shutdown
+        if is_deleted:
+            logger.info("deleting the log of a deleted topic partition=%s dir=%s", tp, path)
+        else:
+            logger.warning("renaming stray log partition=%s dir=%s", tp, path)
         if not log_dir.is_online:
             return
-        target = os.path.join(log_dir.path, self.unique_dir_name(tp, STRAY_DIR_SUFFIX))
+        target = os.path.join(
+            log_dir.path, self.unique_dir_name(tp, DELETE_DIR_SUFFIX if is_deleted else STRAY_DIR_SUFFIX)
+        )
         try:
             self._fs.rename(path, target)
             self.deleted_logs.schedule_directory_fsync(log_dir)
+            if is_deleted:
+                self.deleted_logs.schedule(0, log_dir, target)
         except OSError as error:
             logger.error("cannot rename stray log partition=%s reason=%s", tp, error)
             if isinstance(error, DiskFull):

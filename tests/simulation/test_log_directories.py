@@ -114,7 +114,7 @@ def test_a_stray_log_is_renamed_once_there_is_space(simulate: Callable[..., Resu
 
 
 @pytest.mark.parametrize("cause", ["full disk", "damage"])
-def test_an_unloaded_log_of_a_deleted_topic_is_stray(simulate: Callable[..., Result], cause: str) -> None:
+def test_an_unloaded_log_of_a_deleted_topic_is_removed(simulate: Callable[..., Result], cause: str) -> None:
     async def scenario(simulation: Simulation) -> None:
         broker = Broker(simulation)
         disk = broker.disks[1]
@@ -129,7 +129,7 @@ def test_an_unloaded_log_of_a_deleted_topic_is_stray(simulate: Callable[..., Res
         await broker.create(2)
         await broker.write()
         disk.foreign_bytes = 0
-        await simulation.wait_until(lambda: broker.list_suffixes(1) == ["stray"], 15, "the old log is renamed")
+        await simulation.wait_until(lambda: not broker.list_suffixes(1), 15, "the old log is removed")
 
     simulate(scenario)
 

@@ -114,7 +114,8 @@ def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDi
         if entry.is_dir:
             parsed = parse_partition_dir(entry.name)
             if parsed is not None and parsed.suffix in _INACTIVE_DIR_SUFFIXES:
-                findings.add_info("leftover", full_path, f"log is no longer in use ({parsed.suffix})")
+                kind = "stray-log" if parsed.suffix == STRAY_DIR_SUFFIX else "leftover"
+                findings.add_info(kind, full_path, f"log is no longer in use ({parsed.suffix})")
             elif parsed is not None and parsed.tp is not None:
                 with suppress(OSError):  # reported when the log is checked
                     if parsed.tp not in loader.recovery_points and not holds_log(fs, full_path):

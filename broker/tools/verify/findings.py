@@ -76,6 +76,7 @@ DEFAULT_EFFECTS: dict[str, str] = {
     "missing-log": "an empty log is created, and its offsets start again at 0",
     "clean-shutdown": "treated as a clean shutdown regardless of the file's contents",
     "leftover": "removed, or the interrupted operation is completed",
+    "stray-log": "kept and not used; delete the directory unless you need its records",
     "unreadable": "ignored or replaced; reads of a segment fail",
     # The coordinators' state.
     "group-offset": "moved back to the log end if the shutdown was unclean; otherwise the group may skip new records",

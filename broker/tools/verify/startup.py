@@ -76,10 +76,12 @@ class LoadOutcome:
         truncation: The first byte that is removed from the end of the log, if any.
         has_quarantined_segments: Whether whole segments are moved to the quarantine.
         is_emptied: Whether all of them are, because the log ends below its start offset.
+        removed_topic_ids: For the metadata log, the topics whose deletion startup replays.
     """
 
     def __init__(self, overlay: OverlayFileSystem, directory: str, loaded: PartitionLog | StartupFailure) -> None:
         self.overlay = overlay
+        self.removed_topic_ids: frozenset[bytes] = frozenset()
         self.failure = loaded if isinstance(loaded, StartupFailure) else None
         self.surviving = None if isinstance(loaded, StartupFailure) else describe_log(loaded)
         self.offsets = range(-1, -1)
@@ -235,7 +237,9 @@ def load_metadata(
                 rewrites_log=False,
             )
             image, _ = log.load()
-            return LoadOutcome(overlay, path, log.partition_log), image
+            outcome = LoadOutcome(overlay, path, log.partition_log)
+            outcome.removed_topic_ids = log.removed_ids
+            return outcome, image
     except (MetadataError, StorageError, OSError) as error:
         return LoadOutcome(overlay, path, StartupFailure(StartupAction.FAIL_BROKER, error)), None
 

@@ -48,10 +48,10 @@ from odradek.broker.tools.verify.startup import LoadOutcome, load_log, load_meta
 from odradek.config.builders import build_broker_config
 from odradek.config.resolver import ConfigResolver
 from odradek.protocol.uuids import format_uuid
-from odradek.storage.checkpoints.metadata_files import MetaProperties
+from odradek.storage.checkpoints.metadata_files import MetaProperties, read_partition_metadata
 from odradek.storage.dirs.errors import DuplicateLog
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CorruptCatalog, ForeignCatalog
+from odradek.storage.errors import CorruptCatalog, CorruptCheckpoint, ForeignCatalog
 from odradek.storage.remote.catalog_log import CATALOG_PARTITION, CatalogReplay
 from odradek.storage.segment.names import (
     CLUSTER_CACHE_FILE,
@@ -225,6 +225,7 @@ class LogDirVerifier:
         self._static_config = config or ConfigResolver({})
         self._dynamic_config = DynamicBrokerConfig(self._static_config, -1)  # replaced when the node id is known
         self._image = MetadataImage("")
+        self._removed_topic_ids: frozenset[bytes] = frozenset()
         self._is_image_complete = False  # whether a metadata log was found and no record of it is lost
         self.catalog: CatalogReplay | None = None  # set by `run`
         # Paths that name a single partition directory. The other logs in the same log directory are not checked.
@@ -409,6 +410,7 @@ class LogDirVerifier:
             snapshot_end_offset, records = -1, []
         findings.add_remaining_actions()
         records += [(offset, record) for offset, record in checker.metadata_records if offset >= snapshot_end_offset]
+        self._removed_topic_ids = outcome.removed_topic_ids
         self._image = image or salvage_metadata(self._image, (record for _, record in records))
         self._is_image_complete = bool(image) or (not result.is_corrupt and snapshot_end_offset >= result.start_offset)
         if unsupported and properties:
@@ -478,7 +480,9 @@ class LogDirVerifier:
             or config.first_local_epoch > 0
             or log.tp.topic in COMPACTED_TOPICS
             or log.tp in directory.loader.cleaner_offsets,
-            topic_id=self._find_topic_id(log.tp.topic) if self._is_image_complete else None,
+            topic_id=self._find_topic_id(log.tp.topic)
+            if self._is_image_complete and not self._is_deleted(directory, log)
+            else None,
             is_tiered=config.remote_storage_enable
             or (self._has_catalog_log and not self._is_image_complete and not is_metadata_log),
         )
@@ -506,7 +510,10 @@ class LogDirVerifier:
         existing_partitions = {tp for tp, _ in path_by_log}
         for directory in self.log_dirs:
             for log in filter(self._is_selected, directory.logs):
-                if log.tp != METADATA_PARTITION and log.tp.topic not in self._image.topics_by_name:
+                if self._is_deleted(directory, log):
+                    description = "a crash has interrupted the deletion of the topic"
+                    self._findings.add(Finding(False, "leftover", log.path, None, description, StartupAction.REMOVE))
+                elif log.tp != METADATA_PARTITION and log.tp.topic not in self._image.topics_by_name:
                     description = "the cluster metadata has no such topic"
                     self._findings.add(
                         Finding(False, "stray-log", log.path, None, description, StartupAction.MARK_STRAY)
@@ -515,6 +522,15 @@ class LogDirVerifier:
                 for tp in self._find_missing_logs(properties.node_id, properties.directory_id, existing_partitions):
                     self._report_missing_log(directory, tp)
         self._check_wiped_dirs(existing_partitions)
+
+    def _is_deleted(self, directory: LogDirContents, log: DiscoveredLog) -> bool:
+        """Return whether startup deletes a log. See `LogRenamer.mark_stray`."""
+        if directory.had_clean_shutdown or not self._removed_topic_ids:
+            return False
+        try:
+            return read_partition_metadata(self._fs, log.path) in self._removed_topic_ids
+        except (CorruptCheckpoint, OSError):
+            return False  # the check of the log reports it
 
     def _check_wiped_dirs(self, existing_partitions: Collection[TopicPartition]) -> None:
         """Report the partitions of the registered directories whose place unformatted directories have taken."""
