@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 from importlib import import_module
+from typing import TYPE_CHECKING
 
+from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.damage import describe_storage_problems
 from odradek.broker.monitoring.health_history import HEALTH_SAMPLE_INTERVAL_MS
 from odradek.broker.monitoring.lag.history import LAG_SAMPLE_INTERVAL_MS
+from odradek.broker.monitoring.lag.snapshot import Position
 from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, ScrapeResult
 from odradek.broker.monitoring.metrics.table import MetricSource
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
@@ -21,7 +24,11 @@ from odradek.broker.web.console import lazy
 from odradek.broker.web.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.web.server import HttpGate, HttpServer, ServeConnection
 
+if TYPE_CHECKING:
+    from odradek.broker.web.console.readers.next_records import NextRecords
+
 CONSOLE_PEERS_MODULE = "odradek.broker.web.console.peers"
+NEXT_RECORDS_MODULE = "odradek.broker.web.console.readers.next_records"
 FORECAST_MODULE = "odradek.broker.web.console.readers.forecast"
 
 
@@ -66,6 +73,14 @@ class MonitoringServer:
             rate_quotas=components.connection_quotas,
         )
         self.port: int | None = None  # the bound port, set by open()
+        self._next_records: NextRecords | None = None
+        components.lag_monitor.find_next_records = self._find_next_records
+
+    async def _find_next_records(self, image: MetadataImage, positions: list[Position]) -> dict[Position, int]:
+        if self._next_records is None:
+            reader = await self._components.executors.run(Pool.MONITORING, partial(import_module, NEXT_RECORDS_MODULE))
+            self._next_records = reader.NextRecords()
+        return await self._next_records.find(self._components, image, positions)
 
     def _load_metric_sources(self) -> list[MetricSource]:
         from odradek.broker.monitoring.collectors.registry import broker_sources

@@ -134,6 +134,7 @@ groups:
           kafka_consumergroup_lag_sum{job="odradek"} > 0
           and changes(kafka_consumergroup_current_offset_sum{job="odradek"}[15m]) == 0
           and on (instance, consumergroup) kafka_consumergroup_members{job="odradek"} > 0
+          unless on (instance, consumergroup) odradek_consumer_group_max_lag_seconds{job="odradek"} == 0
         for: 10m
         labels: {severity: warning}
         annotations:

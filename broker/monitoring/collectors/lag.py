@@ -42,7 +42,8 @@ partitions.gauge(
 )
 partitions.gauge(
     "odradek_consumer_group_lag_seconds",
-    "Age of the oldest record at or after the group's committed offset; 0 if the group is caught up",
+    "Age of the oldest record at or after the group's committed offset, without transaction markers and aborted "
+    "records; 0 if there is none",
     lambda row: row.snapshot.lag_seconds[row.position],
 )
 

@@ -25,7 +25,7 @@ from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.lag.history import LagHistory, TopicLagHistory
 from odradek.broker.monitoring.lag.selection import select_active_groups
-from odradek.broker.monitoring.lag.snapshot import LagSnapshot
+from odradek.broker.monitoring.lag.snapshot import LagSnapshot, Position
 from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
@@ -55,9 +55,10 @@ def visible_end_offset(partition: Partition | None) -> int | None:
 class _TopicOffsets:
     """A topic's start and end offsets, read once per refresh and shared by all groups."""
 
-    __slots__ = ("end_offsets", "partition_labels", "partitions", "start_offsets", "timestamps")
+    __slots__ = ("end_offsets", "partition_labels", "partitions", "start_offsets", "timestamps", "topic")
 
-    def __init__(self, partitions: list[Partition | None]) -> None:
+    def __init__(self, topic: str, partitions: list[Partition | None]) -> None:
+        self.topic = topic
         self.partitions = partitions
         self.partition_labels = [str(index) for index in range(len(partitions))]
         self.end_offsets = [visible_end_offset(partition) for partition in partitions]
@@ -76,13 +77,14 @@ class _TopicOffsets:
 class _LaggingPartitions:
     """Parallel lists with one entry per (group, partition) that has unconsumed records, for computing time lag."""
 
-    __slots__ = ("group_rows", "next_offsets", "partition_rows", "timestamps")
+    __slots__ = ("end_offsets", "group_rows", "partition_rows", "positions", "timestamps")
 
     def __init__(self) -> None:
         self.group_rows: list[int] = []  # indexes into the snapshot's group columns
         self.partition_rows: list[int] = []  # indexes into the partition columns; NO_ROW if the row was omitted
         self.timestamps: list[PartitionTimestamps | PeerPartition] = []
-        self.next_offsets: list[int] = []
+        self.positions: list[Position] = []
+        self.end_offsets: list[int] = []
 
 
 class LagCollector:
@@ -95,7 +97,9 @@ class LagCollector:
         peers: Mapping[tuple[str, int], PeerPartition],
         timestamp_cache: RecordTimestampCache,
         now_ms: Callable[[], int],
+        get_next_record: Callable[[Position], int],
     ) -> None:
+        self._get_next_record = get_next_record
         self._image = image
         self._find_partition = partitions.find
         self._peers = peers
@@ -148,6 +152,11 @@ class LagCollector:
         self.snapshot.omitted_counts["groups"] = max(0, group_count - len(groups))
         return groups
 
+    @property
+    def positions(self) -> list[Position]:
+        """The first unconsumed offset of each group in each partition in which it is behind."""
+        return self._lagging.positions
+
     async def request_oldest_timestamps(self, partitions: Iterable[Partition]) -> None:
         """Request the timestamp of the oldest record in each partition."""
         async for partition in sliced(partitions, self._time_slice):
@@ -170,9 +179,17 @@ class LagCollector:
 
     async def _compute_time_lag(self) -> None:
         snapshot, lagging, now_ms = self.snapshot, self._lagging, self._now_ms()
-        rows = zip(lagging.group_rows, lagging.partition_rows, lagging.timestamps, lagging.next_offsets, strict=True)
-        async for group_row, partition_row, timestamps, offset in sliced(rows, self._time_slice):
-            append_time_ms = timestamps.estimate_append_time_ms(offset)
+        rows = zip(
+            lagging.group_rows,
+            lagging.partition_rows,
+            lagging.timestamps,
+            lagging.positions,
+            lagging.end_offsets,
+            strict=True,
+        )
+        async for group_row, partition_row, timestamps, position, end_offset in sliced(rows, self._time_slice):
+            offset = self._get_next_record(position)
+            append_time_ms = now_ms if offset >= end_offset else timestamps.estimate_append_time_ms(offset)
             if append_time_ms is not None:
                 lag_seconds = (now_ms - append_time_ms) / 1000 if now_ms > append_time_ms else 0.0
                 if partition_row != NO_ROW:
@@ -269,11 +286,14 @@ class LagCollector:
         if not is_lagging and partition_row != NO_ROW:
             snapshot.lag_seconds[partition_row] = 0.0
         if is_lagging:
-            timestamps.request(next_offset)
+            position = topic_offsets.topic, partition_index, next_offset
+            if (record_offset := self._get_next_record(position)) < end_offset:
+                timestamps.request(record_offset)
             lagging.group_rows.append(group_row)
             lagging.partition_rows.append(partition_row)
             lagging.timestamps.append(timestamps)
-            lagging.next_offsets.append(next_offset)
+            lagging.positions.append(position)
+            lagging.end_offsets.append(end_offset)
         elif snapshot.max_lag_seconds[group_row] is None:
             snapshot.max_lag_seconds[group_row] = 0.0
 
@@ -318,7 +338,9 @@ class LagCollector:
             topic_offsets = (
                 None
                 if topic_image is None
-                else _TopicOffsets([self._find_partition((topic_name, n)) for n in range(len(topic_image.partitions))])
+                else _TopicOffsets(
+                    topic_name, [self._find_partition((topic_name, n)) for n in range(len(topic_image.partitions))]
+                )
             )
             if topic_offsets is not None and self._peers:
                 topic_offsets.add_peers(topic_name, self._peers)

@@ -8,6 +8,8 @@ GroupLabels = tuple[str]
 StateLabels = tuple[str, str, str]
 TopicLabels = tuple[str, str]
 PartitionLabels = tuple[str, str, str]
+Position = tuple[str, int, int]
+"""A topic, a partition and an offset."""
 
 
 class LagSnapshot:

@@ -61,6 +61,14 @@ class NextRecords:
         """Return the offset of the next record at or after `position`, or None if it is unknown."""
         return self._results[position].next_offset if position in self._results else None
 
+    async def find(
+        self, components: MonitoredComponents, image: MetadataImage, offsets: list[tuple[str, int, int]]
+    ) -> dict[tuple[str, int, int], int]:
+        """Like `refresh` for committed offsets with their topic and partition, but return the known results."""
+        await self.refresh(components, image, [Position(*each) async for each in sliced(offsets)])
+        results = sliced(self._results.items())
+        return {each[:3]: offset async for each, (_, offset) in results if offset is not None}
+
     async def refresh(
         self, components: MonitoredComponents, image: MetadataImage, positions: Iterable[Position]
     ) -> None:
