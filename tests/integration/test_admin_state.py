@@ -7,6 +7,7 @@ from typing import Any
 from tests.support.brokers.process import BrokerFactory
 from tests.support.clients.admin import SET, describe_configs, incremental_alter_configs
 from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.share_queue import GROUP_RESOURCE, enable_dead_letter_queues
 
 CLIENT_METRICS, GROUP = 16, 32
 AUTHORIZER = {
@@ -76,3 +77,14 @@ def test_admin_state_survives_sigkill(broker_factory: BrokerFactory) -> None:
     broker.start()
     with RawClient((broker.host, broker.port)) as client:
         eventually(lambda: describe_admin_state(client) == EXPECTED, what="all changes to be visible after the restart")
+
+
+def test_dead_letter_queue_is_rejected_below_its_feature_level(broker_factory):
+    with broker_factory().connect() as client:
+        level = {"feature": "share.version", "max_version_level": 1, "upgrade_type": 2}
+        assert client.request("update_features", 1, timeout_ms=5000, feature_updates=[level]).error_code == 0
+        changes = [("errors.deadletterqueue.topic.name", SET, "dlq.jobs")]
+        result = incremental_alter_configs(client, "workers", changes, resource_type=GROUP_RESOURCE)
+        assert result.error_code == 40 and "share.version=2" in result.error_message
+        enable_dead_letter_queues(client)
+        assert incremental_alter_configs(client, "workers", changes, resource_type=GROUP_RESOURCE).error_code == 0

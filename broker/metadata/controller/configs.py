@@ -22,6 +22,7 @@ from odradek.broker.metadata.errors import (
     PolicyViolation,
     UnknownTopicOrPartition,
 )
+from odradek.broker.metadata.features import supports_dead_letter_queues
 from odradek.broker.metadata.image import (
     BROKER_RESOURCE,
     CLIENT_METRICS_RESOURCE,
@@ -37,6 +38,7 @@ from odradek.config.definition import AlterConfigOpType, ConfigKey, ConfigType, 
 from odradek.config.errors import InvalidConfig
 from odradek.config.keys import GROUP_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.resolver import ConfigResolver, ConfigSource
+from odradek.config.share_groups import DEAD_LETTER_TOPIC_KEY
 from odradek.config.validation import (
     RESTART_ONLY_KEYS,
     InvalidClientMetricsConfig,
@@ -214,6 +216,11 @@ def _plan_resource_change(
         if not name:
             raise InvalidRequest("Default group resources are not allowed.")
         updated = _alter_group_configs(resource_change, current, resolver)
+        adds_queue = updated.get(DEAD_LETTER_TOPIC_KEY) and not current.get(DEAD_LETTER_TOPIC_KEY)
+        if adds_queue and not supports_dead_letter_queues(image):  # Kafka accepts it, and skips failed records
+            raise InvalidConfiguration(
+                "A dead-letter queue needs an upgrade: `odradek features upgrade --feature share.version=2`."
+            )
     elif resource_type == CLIENT_METRICS_RESOURCE:
         if not name:
             raise InvalidRequest("Subscription name can't be empty")
