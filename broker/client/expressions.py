@@ -14,9 +14,15 @@ from decimal import Decimal
 from typing import Any, ClassVar
 
 from jmespath.exceptions import JMESPathError
-from jmespath.functions import Functions
+from jmespath.functions import REVERSE_TYPES_MAP, TYPES_MAP, Functions
 from jmespath.parser import Parser
 from jmespath.visitor import TreeInterpreter
+
+from odradek._json import ExactFloat
+
+# The library's functions recognize a type by its name.
+TYPES_MAP[ExactFloat.__name__] = "number"
+REVERSE_TYPES_MAP["number"] += (ExactFloat.__name__,)
 
 MAX_LENGTH = 500
 MAX_DEPTH = 64
@@ -290,6 +296,8 @@ class _Interpreter(TreeInterpreter):
 
 
 def _to_number(value: Any) -> Any:
+    if isinstance(value, ExactFloat):
+        return _to_number(value.text) or float(value)
     if isinstance(value, str):
         return Decimal(value) if _NUMBER.fullmatch(value) or _PADDED_NUMBER.fullmatch(value) else None
     is_number = type(value) in (float, Decimal) or (type(value) is int and value.bit_length() <= MAX_NUMBER_BITS)

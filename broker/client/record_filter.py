@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
+from odradek._json import parse_number, serialize_json
 from odradek.broker.client.expressions import MAX_LENGTH, Expression, InvalidExpression, WorkLimitExceeded
 from odradek.protocol.records.schema_id import remove_schema_id
 
@@ -21,6 +22,7 @@ _SIMPLE_EQUALITY = re.compile(
 )
 _EXPONENT = re.compile(rb"[eE](?<=\d.)")
 _BYTE_ESCAPE = re.compile(rb"\\x([0-9a-fA-F]{2})")
+_DECODER, _COLUMN_ENCODER = json.JSONDecoder(parse_float=parse_number), json.JSONEncoder(ensure_ascii=False)
 
 
 class ContentFilter:
@@ -101,7 +103,7 @@ class ContentFilter:
         for column in self._columns:
             try:
                 result = column.evaluate(document, MAX_INLINE_STEPS // len(self._columns))
-                text = result if isinstance(result, str | None) else json.dumps(result, ensure_ascii=False)
+                text = result if isinstance(result, str | None) else serialize_json(result, _COLUMN_ENCODER)
             except (WorkLimitExceeded, RecursionError, TypeError, ValueError):
                 text = "\u2026"
             cells.append((text or "").encode(errors="backslashreplace"))
@@ -141,7 +143,7 @@ def parse_binary_key(key_type: str, text: str) -> bytes:
 
 
 def _parse(data: bytes) -> Any:
-    return json.loads(remove_schema_id(data).decode())
+    return _DECODER.decode(remove_schema_id(data).decode())
 
 
 def _read_document(data: bytes) -> Any:

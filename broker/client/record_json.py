@@ -4,7 +4,7 @@ A key, value or header value is null, a string for UTF-8 text, or `{"base64": ".
 other JSON value stands for its own text, and headers can also be an object.
 
 A value that was decoded with a schema is accompanied by `valueSchemaId` and `valueOriginal`, and a key likewise.
-Decoding loses information, such as unknown Protobuf fields, so `valueOriginal` holds the stored bytes. It also holds a
+Decoding loses details, such as the order of Protobuf fields, so `valueOriginal` holds the stored bytes. It also holds a
 checksum of the decoded value, which reveals whether the value has been edited and must be encoded again.
 """
 
@@ -16,6 +16,8 @@ from binascii import crc32
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from odradek._json import COMPACT, parse_number, serialize_json
+from odradek._json import parse_json as parse_json
 from odradek.protocol.records.batch import NO_TIMESTAMP, TimestampType
 from odradek.protocol.records.schema_id import SCHEMA_ID_HEADERS
 
@@ -28,10 +30,12 @@ INPUT_FIELDS = (*DATA_FIELDS, "headers", "timestamp", "partition")
 KNOWN_FIELDS = {*INPUT_FIELDS, "topic", "offset", "timestampType", "leaderEpoch"} | {
     field + suffix for field in DATA_FIELDS for suffix in ("SchemaId", "Original", "Error")
 }
-_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+_CHECKSUM_ENCODER = json.JSONEncoder(sort_keys=True)
 
 SchemaEncoder = Callable[[str, int | None, bytes], bytes | None]
 """Encodes the JSON text of a "key" or "value", given its schema id if known. Returns None if it has no schema."""
+SchemaReencoder = Callable[[str, object, bytes | None, list[tuple[str, bytes | None]], bytes], bytes | None]
+"""Also gets the original data and the headers, and encodes like the original. Returns None if that does not apply."""
 
 
 class InvalidRecordJson(ValueError):
@@ -46,18 +50,6 @@ class ParsedRecord(NamedTuple):
     headers: list[tuple[str, bytes | None]]
     timestamp: int | None = None
     partition: int | None = None
-
-
-class _ExactFloat(float):
-    """A number that keeps its text, because a float would round it or turn 10.50 into 10.5."""
-
-    def __init__(self, text: str) -> None:
-        self.text = text
-
-
-def parse_json(text: bytes) -> Any:
-    """Parse the input of `record_from_json` without changing its numbers, or raise ValueError."""
-    return json.loads(text, parse_float=_ExactFloat)
 
 
 def format_json(message: ConsumerRecord, **overrides: object) -> bytes:
@@ -79,17 +71,23 @@ def format_json(message: ConsumerRecord, **overrides: object) -> bytes:
         if f"{field}SchemaId" in overrides:
             stored = base64.b64encode(getattr(record, field)).decode()
             document[f"{field}Original"] = {"base64": stored, "checksum": _checksum(document, field)}
-    return _dump(document) + b"\n"
+    return (
+        _dump_exactly(document) if overrides else COMPACT.encode(document).encode(errors="backslashreplace")
+    ) + b"\n"
 
 
 def record_from_json(
-    document: object, encode: SchemaEncoder | None = None, always_encode: Collection[str] = ()
+    document: object,
+    encode: SchemaEncoder | None = None,
+    always_encode: Collection[str] = (),
+    reencode: SchemaReencoder | None = None,
 ) -> ParsedRecord:
     """Convert parsed JSON to a record, or raise InvalidRecordJson.
 
     Args:
         encode: Called for keys and values that were edited after decoding, or that are neither null, text nor Base64.
         always_encode: The fields for which `encode` is also called with text and with unedited data.
+        reencode: Called first for edited keys and values.
     """
     if not isinstance(document, dict) or "value" not in document:
         raise InvalidRecordJson('expected an object with a "value" field, such as {"key": "k", "value": "v"}')
@@ -100,10 +98,17 @@ def record_from_json(
     def parse_data(field: str) -> bytes | None:
         data, schema_id, original = (document.get(field + suffix) for suffix in ("", "SchemaId", "Original"))
         is_unedited = isinstance(original, dict) and original.get("checksum") == _checksum(document, field)
-        if is_unedited and field not in always_encode:
-            return bytes_from_json({"base64": document[f"{field}Original"].get("base64")})
-        is_literal = _is_base64(data) or (isinstance(data, str) and field not in always_encode)
-        if data is None or (schema_id is None and is_literal):
+        if isinstance(original, dict) and field not in always_encode:
+            stored = bytes_from_json({"base64": original.get("base64")})
+            if is_unedited:
+                return stored
+            if reencode and data is not None:
+                edited = reencode(field, schema_id, stored, headers, _dump_exactly(data))
+                if edited is not None:
+                    return edited
+        is_text = isinstance(data, str) and (field not in always_encode or f"{field}Error" in document)
+        is_literal = is_text or _is_base64(data)
+        if (data is None and not is_unedited) or (schema_id is None and is_literal):
             return bytes_from_json(data)
         if encode and (
             encoded := encode(field, schema_id if isinstance(schema_id, int) else None, _dump_exactly(data))
@@ -170,17 +175,12 @@ def _is_base64(data: object) -> bool:
 
 
 def _checksum(document: dict[str, Any], field: str) -> int:
-    return crc32(json.dumps([document.get(field), document.get(f"{field}SchemaId")], sort_keys=True).encode())
+    """Ignore what other JSON tools change: white space, the order of names, and the spelling of a fraction."""
+    content = json.loads(
+        serialize_json([document.get(field), document.get(f"{field}SchemaId")]), parse_float=parse_number
+    )
+    return crc32(serialize_json(content, _CHECKSUM_ENCODER).encode())
 
 
 def _dump_exactly(data: object) -> bytes:
-    """Serialize a result of `parse_json`. The json module cannot write the text of a number."""
-    if isinstance(data, dict):
-        return b"{%b}" % b",".join(_dump(name) + b":" + _dump_exactly(value) for name, value in data.items())
-    if isinstance(data, list):
-        return b"[%b]" % b",".join(map(_dump_exactly, data))
-    return data.text.encode() if isinstance(data, _ExactFloat) else _dump(data)
-
-
-def _dump(document: object) -> bytes:
-    return _ENCODER.encode(document).encode(errors="backslashreplace")
+    return serialize_json(data).encode(errors="backslashreplace")

@@ -55,6 +55,11 @@ class SchemaCodec:
         source = self.get_source(schema_id)
         return add_header(schema_id, self._process.run(operations.encode, source, json_text, message_name))
 
+    def encode_like(self, item: Encoded, json_text: bytes) -> bytes:
+        """Encode edited JSON with the schema, message type and framing of its original, or raise SchemaError."""
+        source = self.get_source(item.schema_id)
+        return item.frame(self._process.run(operations.reencode, source, item.payload, json_text))
+
     def decode(self, items: Sequence[Encoded | None]) -> list[bytes | SchemaError | None]:
         """Return for each key or value its JSON text, the reason why it is undecodable, or None if it has no schema id.
 

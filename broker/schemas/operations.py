@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from odradek._extras import require_extras
+from odradek._json import parse_json, serialize_json
 from odradek.broker.schemas.formats.model import (
     AVRO,
     JSON,
     PROTOBUF,
+    UNKNOWN_FIELDS,
     InvalidSchema,
     InvalidValue,
     ParsedSchema,
     SchemaSource,
 )
+from odradek.broker.schemas.formats.text import dump_json
 from odradek.protocol.stored.schema_registry import encode_json
 
 if TYPE_CHECKING:
@@ -80,9 +81,13 @@ def decode(source: SchemaSource, payloads: Sequence[bytes]) -> list[bytes | Inva
     results: list[bytes | InvalidValue] = []
     for payload in payloads:
         try:
-            results.append(encode_json(schema.decode(payload)))
+            value = schema.decode(payload)
+            # Only JSON payloads have numbers with their own text, which the faster `encode_json` would round.
+            results.append(dump_json(value).encode() if source.schema_type == JSON else encode_json(value))
         except InvalidValue as error:
             results.append(error)
+        except RecursionError:
+            results.append(InvalidValue("the nesting is too deep"))
     return results
 
 
@@ -91,19 +96,31 @@ def reencode(source: SchemaSource, payload: bytes, json_text: bytes) -> bytes:
     if source.schema_type == "JSON":
         if json_text.translate(None, b"\r\n") == payload.translate(None, b"\r\n"):  # browsers change line breaks
             return payload
-        encode(source, json_text)  # only validates, because the result has rounded numbers
+        encode(source, json_text)  # only validates, so that the white space is kept
         return json_text
-    schema = _parse(source)
-    with suppress(ValueError, RecursionError):  # `encode` reports invalid JSON
-        if encode_json(json.loads(json_text)) == encode_json(schema.decode(payload)):
-            return payload
-    return encode(source, json_text, schema.read_message_name(payload))
+    schema, value = _parse(source), _parse_value(json_text)
+    original, edited = encode_json(schema.decode(payload)), serialize_json(value).encode(errors="backslashreplace")
+    if edited == original:
+        return payload
+    if (
+        source.schema_type == PROTOBUF
+        and (member := f'"{UNKNOWN_FIELDS}":'.encode()) in original
+        and member not in edited
+    ):
+        raise InvalidValue(
+            f'the original has fields that its schema does not define; keep its "{UNKNOWN_FIELDS}" members, '
+            "or send the value as a new record"
+        )
+    return schema.encode(value, schema.read_message_name(payload))
 
 
 def encode(source: SchemaSource, json_text: bytes, message_name: str = "") -> bytes:
     """Convert JSON to the bytes that follow the schema id. See `ParsedSchema.encode`."""
+    return _parse(source).encode(_parse_value(json_text), message_name)
+
+
+def _parse_value(json_text: bytes) -> Any:
     try:
-        value = json.loads(json_text)
+        return parse_json(json_text)
     except (ValueError, RecursionError) as error:
         raise InvalidValue(f"the value is not JSON: {error}") from None
-    return _parse(source).encode(value, message_name)

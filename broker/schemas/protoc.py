@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
 
-from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet, FileOptions
 from google.type import date_pb2  # type: ignore[import-untyped]
 from grpc_tools import protoc
 
@@ -100,6 +100,7 @@ def _compile(
         libraries = ({name: source}, *libraries)
     # protoc aborts on a malformed option value in a file on its command line, but not in an import.
     importer = FileDescriptorProto(name=f"{name}.importer", dependency=[name])
+    importer.options.optimize_for = FileOptions.LITE_RUNTIME  # only such a file can import all others
     if isinstance(source, str) and UNCHECKED_FEATURES in source:
         importer.dependency.insert(0, DESCRIPTOR_FILE)
     libraries = ({importer.name: importer}, *libraries)
@@ -122,7 +123,7 @@ def _run(*arguments: str) -> list[FileDescriptorProto]:
         if status != 0:
             lines = Path(log).read_bytes().decode(errors="replace").splitlines()
             errors = [line for line in lines if not _IRRELEVANT_LINE.search(line)]
-            raise InvalidSchema("\n".join(errors))
+            raise InvalidSchema("\n".join(errors or lines))
         return list(FileDescriptorSet.FromString(Path(output).read_bytes()).file)
 
 

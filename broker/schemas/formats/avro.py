@@ -1,5 +1,6 @@
 """Avro schemas. Apache's Python library parses and compares them, adjusted where it differs from the Java library."""
 
+import json
 import warnings
 from collections.abc import Iterable
 from contextlib import suppress
@@ -62,7 +63,8 @@ class AvroSchema:
     def lookup_text(self) -> str:
         """See `ParsedSchema.lookup_text`."""
         with report_as(InvalidSchema):
-            qualified = _Formatter(self._imported, is_for_parser=True).format(load_json(self._text))
+            document = json.loads(self._text)  # defaults that round to the same double are equal
+            qualified = _Formatter(self._imported, is_for_parser=True).format(document)
             return dump_json(_flatten(qualified, self._definitions), sort_keys=True)
 
     def find_incompatibilities(self, writer: Self) -> list[str]:

@@ -6,6 +6,7 @@ union, accepts negative indexes, and overflows the C stack on deeply nested data
 
 import json
 import math
+import re
 import reprlib
 import struct
 from contextlib import suppress
@@ -18,7 +19,9 @@ from avro.schema import Field, Schema
 from fastavro.io.binary_decoder import BinaryDecoder
 from fastavro.io.binary_encoder import BinaryEncoder
 
+from odradek._json import ExactFloat
 from odradek.broker.schemas.formats.model import InvalidValue
+from odradek.broker.schemas.formats.text import fit_float
 
 # Nulls and records occupy no bytes, so a short payload can declare any number of them.
 _MAX_VALUES_PER_BYTE, _MAX_EXTRA_VALUES = 16, 10_000
@@ -153,7 +156,7 @@ class _Writer:
             self._write(schema, value, path)
         except (ValueError, ArithmeticError):
             branches = getattr(schema, "schemas", [schema])
-            expected = " or ".join(str(branch.get_prop("logicalType") or get_type_name(branch)) for branch in branches)
+            expected = " or ".join(map(_describe_type, branches))
             raise InvalidValue(f"{path or '/'}: {reprlib.repr(value)} is not a valid {expected}") from None
 
     def _write(self, schema: Any, value: Any, path: str) -> None:
@@ -171,10 +174,14 @@ class _Writer:
                 encoder.write_utf8(value)
             case "int" | "long", int() if _is_in_range(schema, value):
                 encoder.write_long(value)
+            case "int" | "long", ExactFloat(text="-0"):
+                encoder.write_long(0)
             case "int" | "long", str() if not self._is_default:
-                encoder.write_long(_parse_time(schema, value))
+                encoder.write_long(_parse_time(schema, value, path))
             case "float" | "double", int() | float() | "NaN" | "Infinity" | "-Infinity":
-                (encoder.write_float if schema.type == "float" else encoder.write_double)(float(value))
+                is_double = schema.type == "double"
+                number = float(value) if self._is_default else fit_float(value, path, is_double=is_double)
+                (encoder.write_double if is_double else encoder.write_float)(number)
             case "enum", str():
                 encoder.write_enum(schema.symbols.index(value))
             case "bytes" | "fixed", _:
@@ -226,6 +233,12 @@ class _Writer:
         raise nested_error or ValueError
 
 
+def _describe_type(schema: Any) -> str:
+    if _is_decimal(schema):
+        return f"decimal({schema.precision},{schema.scale})"
+    return str(schema.get_prop("logicalType") or get_type_name(schema))
+
+
 def _is_in_range(schema: Any, number: int) -> bool:
     return max(number, ~number).bit_length() < (32 if schema.type == "int" else 64)
 
@@ -255,7 +268,7 @@ def _format_time(schema: Any, number: int) -> int | str:
     return text if logical_type.startswith("local-") else f"{text}Z"
 
 
-def _parse_time(schema: Any, text: str) -> int:
+def _parse_time(schema: Any, text: str, path: str) -> int:
     logical_type = str(schema.get_prop("logicalType"))
     if logical_type == "date":
         moment = datetime.combine(date.fromisoformat(text), time())
@@ -268,7 +281,10 @@ def _parse_time(schema: Any, text: str) -> int:
     unit = _TIME_UNITS.get((schema.type, logical_type))
     if not unit or moment.tzinfo:
         raise ValueError
-    return (moment - _EPOCH) // unit  # Avro's libraries also drop excess precision
+    count, remainder = divmod(moment - _EPOCH, unit)
+    if remainder or re.search(r"[.,]\d{6}0*[1-9]", text):  # fromisoformat drops the digits after the sixth
+        raise InvalidValue(f"{path or '/'}: {text} is more precise than a {logical_type}")
+    return count
 
 
 def _is_decimal(schema: Any) -> bool:

@@ -24,6 +24,12 @@ class Encoded(NamedTuple):
         """The input of `ParsedSchema.decode`."""
         return self.data[ID_BYTES:] if self.message_indexes is None else self.message_indexes + self.data
 
+    def frame(self, payload: bytes) -> bytes:
+        """Return the key or value for another payload of the same schema and message type."""
+        if self.message_indexes is None:
+            return self.data[:ID_BYTES] + payload
+        return payload.removeprefix(self.message_indexes)
+
 
 def find_schema(field: str, data: bytes | None, headers: Iterable[tuple[str, bytes | None]] = ()) -> Encoded | None:
     """Find the schema of a record's "key" or "value" as Java's deserializers do: in the last header, or in a prefix."""

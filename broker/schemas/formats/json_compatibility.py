@@ -240,9 +240,11 @@ def _find_stricter_keywords(reader: Node, writers: list[Node], types: set[str]) 
     if "integer" not in types:
         return
     for sign, keywords in ((1, ("minimum", "exclusiveMinimum")), (-1, ("maximum", "exclusiveMaximum"))):
-        bounds = [(sign * bound, rank) for rank, key in enumerate(keywords) for bound in _collect(writers, key)]
+        bounds = [
+            (sign * Fraction(str(bound)), rank) for rank, key in enumerate(keywords) for bound in _collect(writers, key)
+        ]
         for rank, keyword in enumerate(keywords):  # of two equal bounds, the exclusive one is stricter
-            if keyword in reader and all(bound < (sign * reader[keyword], rank) for bound in bounds):
+            if keyword in reader and all(bound < (sign * Fraction(str(reader[keyword])), rank) for bound in bounds):
                 yield keyword
     divisor = reader.get("multipleOf")
     if divisor and not any(_is_multiple(step, divisor) for step in _collect(writers, "multipleOf")):

@@ -12,6 +12,7 @@ from referencing import Registry, Resource
 from referencing.exceptions import Unresolvable
 from referencing.jsonschema import specification_with
 
+from odradek._json import parse_json
 from odradek.broker.schemas.formats.json_compatibility import (
     ANYTHING,
     NOTHING,
@@ -23,7 +24,7 @@ from odradek.broker.schemas.formats.json_compatibility import (
     find_incompatibilities,
 )
 from odradek.broker.schemas.formats.model import InvalidSchema, InvalidValue, SchemaSource
-from odradek.broker.schemas.formats.text import dump_json, load_json, report_as
+from odradek.broker.schemas.formats.text import dump_json, load_json, parse_finite, report_as
 
 _DRAFTS = {
     "draft-04": jsonschema.Draft4Validator,
@@ -71,7 +72,7 @@ class JsonSchema:
     def decode(self, payload: bytes) -> Any:
         """See `ParsedSchema.decode`. The value is not validated, so that users can inspect invalid records."""
         with report_as(InvalidValue):
-            return load_json(payload.decode())
+            return parse_json(payload.decode(), parse_constant=parse_finite)
 
     def read_message_name(self, payload: bytes) -> str:
         """Return no name, because the schema has one root type."""
@@ -220,7 +221,7 @@ class _Linker:
                 target = resolver.lookup(reference)
             except Unresolvable:  # Confluent also searches the older keyword
                 target = resolver.lookup(reference.replace("#/$defs/", "#/definitions/"))
-        except Unresolvable:
+        except (Unresolvable, TypeError, ValueError):  # the last two for a pointer into a number or an array
             raise InvalidSchema(f"$ref {reference} is not defined in the schema or its references") from None
         draft = _get_draft(document, draft)
         if id(target.contents) not in self._nodes:

@@ -6,6 +6,8 @@ AVRO, PROTOBUF, JSON = SCHEMA_TYPES = ("AVRO", "PROTOBUF", "JSON")
 MAX_DEPENDENCIES = 200
 MAX_SOURCE_LENGTH = 4 * 1024 * 1024
 """In characters, for a schema and all its dependencies."""
+UNKNOWN_FIELDS = "@unknown"
+"""The member of a Protobuf message's JSON object that holds, in Base64, the fields that its schema does not define."""
 
 
 class SchemaError(Exception):

@@ -10,7 +10,6 @@ from functools import cached_property
 from itertools import pairwise
 from typing import Any, Self
 
-from google.protobuf import json_format
 from google.protobuf.descriptor import Descriptor, FileDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
@@ -20,6 +19,7 @@ from odradek.broker.schemas.formats import protobuf_dialect as dialect
 from odradek.broker.schemas.formats.model import InvalidSchema, InvalidValue, SchemaSource
 from odradek.broker.schemas.formats.protobuf_compatibility import iter_incompatibilities
 from odradek.broker.schemas.formats.protobuf_printer import ProtoPrinter, is_in_oneof, iter_messages
+from odradek.broker.schemas.formats.protobuf_values import message_from_json, message_to_json
 from odradek.broker.schemas.formats.text import limit_reasons, replace_code, report_as
 from odradek.protocol.records.varint import encode_varint, read_varint
 
@@ -132,12 +132,7 @@ class ProtobufSchema:
             message = GetMessageClass(descriptor).FromString(payload[position:])
             if not message.IsInitialized():
                 raise InvalidValue(f"required fields are missing: {', '.join(message.FindInitializationErrors())}")
-            value = json_format.MessageToDict(
-                message,
-                always_print_fields_with_no_presence=True,
-                preserving_proto_field_name=True,
-                descriptor_pool=self._pool,
-            )
+            value = message_to_json(message, self._pool)
             return dialect.rename_json(value, descriptor, adds_markers=False) if self._has_markers else value
 
     def read_message_name(self, payload: bytes) -> str:
@@ -149,12 +144,9 @@ class ProtobufSchema:
         """Reverse `decode`, or raise InvalidValue. `message_name` may omit the package."""
         with report_as(InvalidValue, "invalid Protobuf value", dialect.remove_markers):
             descriptor, indexes = self._find_message(dialect.escape_name(message_name))
-            # Only well-known types have other JSON forms, but json_format takes "" and [] for an empty message.
-            if not isinstance(value, dict) and self._descriptor.package != "google.protobuf":
-                raise InvalidValue(f"{descriptor.full_name} needs a JSON object")
-            if self._has_markers:
+            if self._has_markers and isinstance(value, dict):
                 value = dialect.rename_json(value, descriptor, adds_markers=True)
-            message = json_format.ParseDict(value, GetMessageClass(descriptor)(), descriptor_pool=self._pool)
+            message = message_from_json(value, descriptor, self._pool)
             header = [0] if indexes == [0] else [len(indexes), *indexes]
             return b"".join([*map(encode_varint, header), message.SerializeToString(deterministic=True)])
 

@@ -3,11 +3,14 @@
 import json
 import math
 import re
+from array import array
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from decimal import Decimal
 from typing import Any
 
-from odradek.broker.schemas.formats.model import SchemaError
+from odradek._json import ExactFloat, parse_number, serialize_json
+from odradek.broker.schemas.formats.model import InvalidValue, SchemaError
 
 MAX_REASONS = 20
 MAX_MESSAGE_LENGTH = 400
@@ -29,18 +32,39 @@ def parse_finite(text: str) -> float:
     return number
 
 
+def fit_float(number: object, path: str, *, is_double: bool) -> float:
+    """Return the binary float for a number or its text. Raises InvalidValue unless it reproduces every given digit.
+
+    A 32-bit float therefore holds 0.1 and 0.10000000149, but not 0.1000000001 or 16777217.
+    """
+    exact = Decimal(str(number))
+    nearest = float(exact) if is_double else array("f", [float(exact)])[0]
+    if exact.is_finite() and exact != Decimal(repr(nearest)):
+        digits = len(bytes(exact.as_tuple().digits).rstrip(b"\0"))
+        if exact != Decimal(f"{nearest:.{digits}g}"):
+            kind, shown = ("double", repr(nearest)) if is_double else ("float", f"{nearest:.9g}")
+            raise InvalidValue(f"{path or '/'}: a {kind} cannot hold {number}, which would become {shown}")
+    return nearest
+
+
+def _parse_schema_number(text: str) -> float:
+    """Give equal numbers, such as 1.10 and 1.1, the same text."""
+    parse_finite(text)
+    return ExactFloat(repr(parse_number(text)))
+
+
 def load_json(text: str, parse_constant: Callable[[str], Any] = parse_finite) -> Any:
-    """Parse JSON or raise ValueError. By default, Python's extensions NaN and Infinity are errors."""
+    """Parse a schema or raise ValueError. By default, Python's extensions NaN and Infinity are errors."""
     try:
-        return json.loads(text, parse_float=parse_finite, parse_constant=parse_constant)
+        return json.loads(text, parse_float=_parse_schema_number, parse_constant=parse_constant)
     except ValueError as error:
         raise ValueError(f"invalid JSON: {error}") from None
 
 
 def dump_json(value: Any, *, sort_keys: bool = False) -> str:
     """Return compact JSON that can be encoded as UTF-8, even if a string has a lone surrogate."""
-    text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=sort_keys)
-    return text.encode(errors="backslashreplace").decode()
+    encoder = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=sort_keys)
+    return serialize_json(value, encoder).encode(errors="backslashreplace").decode()
 
 
 def shorten(message: str) -> str:

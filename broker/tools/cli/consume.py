@@ -9,7 +9,6 @@ commits aborted records. A command line that Kafka's script accepts keeps Kafka'
 
 from __future__ import annotations
 
-import json
 import signal
 import struct
 import sys
@@ -20,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import compress, repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from odradek._json import parse_json
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.config import ClientConfig
@@ -256,7 +256,7 @@ class SchemaMessageFormatter:
                 location = f"{message.partition} at offset {record.offset}"
                 print(f"odradek: cannot decode the {field} in {location}: {reason}", file=sys.stderr)
         if self._formatter is format_json:
-            return format_json(message, **{field: json.loads(text) for field, text in decoded.items()}, **details)
+            return format_json(message, **{field: parse_json(text) for field, text in decoded.items()}, **details)
         return self._formatter(message._replace(record=record._replace(**decoded)))
 
 

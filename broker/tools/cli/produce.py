@@ -24,13 +24,15 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from odradek._files import FileContentError, check_encoding
+from odradek._json import parse_json
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import raise_for_error
 from odradek.broker.client.producer import Headers, ProducerRecord, TopicProducer, TopicProducerConfig
-from odradek.broker.client.record_json import DATA_FIELDS, ParsedRecord, parse_json, record_from_json
+from odradek.broker.client.record_json import DATA_FIELDS, ParsedRecord, record_from_json
 from odradek.broker.client.requests import ACKS_ALL, TOPIC_RESOURCE, build_describe_configs
 from odradek.broker.client.retention import find_max_age_ms
+from odradek.broker.schemas.formats.framing import find_schema
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.tools.cli.client_options import (
     add_connection_options,
@@ -268,7 +270,7 @@ class JsonMessageReader:
             self.line_number += 1
             try:
                 if line.strip():
-                    yield record_from_json(parse_json(line), self._encode, self._explicit_fields)
+                    yield record_from_json(parse_json(line), self._encode, self._explicit_fields, self._reencode)
             except (ValueError, RecursionError, SchemaError) as error:
                 reason = (
                     f"not JSON ({error.msg}: column {error.colno})"
@@ -276,6 +278,14 @@ class JsonMessageReader:
                     else format_reason(error)
                 )
                 raise CommandError(f"Invalid record on line number {self.line_number}: {reason}") from None
+
+    def _reencode(
+        self, field: str, schema_id: object, original: bytes | None, headers: Headers, text: bytes
+    ) -> bytes | None:
+        item = find_schema(field, original, headers)
+        if self._codec and item and item.schema_id == schema_id and not getattr(self._options, f"{field}_message"):
+            return self._codec.encode_like(item, text)
+        return None
 
     def _encode(self, field: str, schema_id: int | None, text: bytes) -> bytes | None:
         if self._codec is not None and schema_id is not None and field not in self._explicit_fields:

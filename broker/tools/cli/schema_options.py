@@ -11,9 +11,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from odradek._files import read_text
 from odradek.broker.client.config import ClientConfig, parse_bootstrap_servers
 from odradek.broker.client.errors import ClientError
-from odradek.broker.schemas.formats.model import AVRO, JSON, PROTOBUF, SchemaError
+from odradek.broker.schemas.formats.model import AVRO, JSON, MAX_SOURCE_LENGTH, PROTOBUF, SchemaError
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
 
@@ -137,11 +138,9 @@ def read_schema(path: str, schema_type: str | None = None, references: Sequence[
         except ValueError as error:
             raise CommandError(f"Invalid value {target[:80]!r} for option --reference: {error}") from None
     try:
-        return SchemaDefinition(schema_type, Path(path).read_text("utf-8-sig"), tuple(parsed))
+        return SchemaDefinition(schema_type, read_text(path, max_bytes=MAX_SOURCE_LENGTH), tuple(parsed))
     except OSError as error:
         raise CommandError(f"{path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise CommandError(f"{path}: the file is not valid UTF-8") from None
 
 
 def add_encoding_options(parser: CommandParser) -> None:

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
+from odradek._json import parse_number, serialize_json
 from odradek.broker.schemas.blocking import SchemaCodec, run_blocking
 from odradek.broker.schemas.formats.framing import find_schema
 from odradek.broker.schemas.formats.model import SchemaError
@@ -43,7 +44,7 @@ def _to_json(schema_type: str, value: object) -> str:
         case datetime.date() | datetime.time():
             return value.isoformat()
         case datetime.timedelta() if schema_type == "PROTOBUF":
-            return f"{value.total_seconds():f}s"
+            return f"{Decimal(value // value.resolution).scaleb(-6):f}s"
         case Decimal() | UUID():
             return str(value)
         case Enum():
@@ -80,7 +81,7 @@ class SchemaHelper:
             schema = run_blocking(self._codec.client.get_version(schema)).id
         encoder = json.JSONEncoder(default=partial(_to_json, self._codec.get_source(schema).schema_type))
         return [
-            None if value is None else self._codec.encode(schema, encoder.encode(value).encode(), message_name)
+            None if value is None else self._codec.encode(schema, serialize_json(value, encoder).encode(), message_name)
             for value in values
         ]
 
@@ -92,7 +93,7 @@ class SchemaHelper:
             if record.value is None:
                 values.append(None)
             elif isinstance(result, bytes):
-                values.append(json.loads(result))
+                values.append(json.loads(result, parse_float=parse_number))
             else:
                 raise BrokerFailed(f"cannot decode {record.value[:100]!r}: {result or 'it has no schema id'}")
         return values

@@ -22,6 +22,7 @@ from types import TracebackType
 from typing import Any, Protocol, Self
 
 from odradek import _platform
+from odradek._json import serialize_json
 from odradek.testing._awaitable import AsyncView, awaitable, run_in_thread
 from odradek.testing._messages import (
     HELPER_CLIENT_ID,
@@ -303,7 +304,8 @@ class EmbeddedKafka(ABC):
             *values: Anything that `json.dumps` accepts. None is a tombstone.
             key: The key of all records, or a function that returns the key of a value.
         """
-        records = (Record(None if v is None else json.dumps(v), key=key(v) if callable(key) else key) for v in values)
+        texts = ((v, None if v is None else serialize_json(v, json.JSONEncoder())) for v in values)
+        records = (Record(text, key=key(v) if callable(key) else key) for v, text in texts)
         return self.produce(topic, *records)
 
     def read_json(self, topic: str, *, at_least: int = 0, timeout_s: Duration = WAIT_TIMEOUT_S) -> list[Any]:

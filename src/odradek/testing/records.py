@@ -8,6 +8,8 @@ from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
 from typing import Any
 
+from odradek._json import parse_number
+
 ConfigValue = str | int | float | bool | timedelta
 Data = bytes | str | None
 
@@ -92,8 +94,8 @@ class Record:
         return None if self.value is None else self.value.decode()
 
     def json(self) -> Any:
-        """Return the value parsed as JSON, or None for a tombstone."""
-        return None if self.value is None else json.loads(self.value)
+        """Return the value parsed as JSON, or None for a tombstone. `str` gives all digits of a long fraction."""
+        return None if self.value is None else json.loads(self.value, parse_float=parse_number)
 
 
 def format_config(config: Mapping[str, ConfigValue]) -> dict[str, str]:

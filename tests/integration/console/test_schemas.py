@@ -190,16 +190,18 @@ def test_edited_record_keeps_its_schema_message_type_and_framing(built_in: Site)
         )
     for offset in "01":
         source = {"source_partition": "0", "source_offset": offset}
-        assert '"n": 1' in site.get(f"/topics/{topic}/produce", **source)
-        for value in ('{"n": 1}', '{"n": 2}'):
+        text = re.findall(r"<textarea[^>]*>\n(.*?)</textarea>", site.get(f"/topics/{topic}/produce", **source), re.S)[0]
+        for value in (text, text.replace('"n": 1', '"n": 2')):
             site.produce(topic, value=value, value_format="original", **source)
+        with pytest.raises(HTTPError, match="422"):
+            site.produce(topic, value='{"n": 2}', value_format="original", **source)
     lines = list(map(json.loads, site.send(f"{site.url}/topics/{topic}/records?download=1").splitlines()))
-    assert lines[3]["value"] == {"n": 2}
+    assert lines[3]["value"] == {"n": 2, "@unknown": "EAc="}
     assert [record_from_json(line).value for line in lines[2:]] == [
         prefix + stored,
-        prefix + b"\x08\2",
+        prefix + b"\x08\2\x10\7",
         stored,
-        b"\x08\2",
+        b"\x08\2\x10\7",
     ]
     assert site.search(topic, "admin", columns="n")["rows"][3]["cells"] == ["2"]
 
@@ -232,6 +234,22 @@ def test_editing_one_field_keeps_the_others(built_in: Site, schema_type: str) ->
     site.produce(topic, value=text.replace("Ann", "Bob"), **source)
     copy = site.send(f"{site.url}/topics/{topic}/record?partition=0&offset=1&download=value")
     assert copy == stored.replace(b"Ann", b"Bob")
+
+
+@pytest.mark.parametrize("schema_type", ["AVRO", "JSON"])
+def test_long_fraction_is_produced_shown_and_downloaded_exactly(built_in: Site, schema_type: str) -> None:
+    site, topic, amount = built_in, f"amounts-{schema_type}", "1.123456789012345678"
+    decimal = {"type": "bytes", "logicalType": "decimal", "precision": 38, "scale": 18}
+    schema = CUSTOMER | {"fields": [{"name": "amount", "type": decimal}]} if schema_type == "AVRO" else {}
+    site.register(f"{topic}-value", schema, schemaType=schema_type)
+    with site.connect() as client:
+        client.create_topic(topic)
+    site.produce(topic, value=f'{{"amount": {amount}}}', value_format="schema", headers=f'["rate", {amount}]')
+    (row,) = site.search(topic, "admin", columns="amount")["rows"]
+    assert row["cells"] == [amount] and amount in row["value"]["text"]
+    assert site.get(f"/topics/{topic}/record", partition=0, offset=0).count(amount) >= 2
+    line = json.loads(site.send(f"{site.url}/topics/{topic}/records?download=1"), parse_float=str)
+    assert (line["value"], line["headers"]) == ({"amount": amount}, [["rate", amount]])
 
 
 def test_download_reports_its_limits(built_in: Site) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 
+from odradek._json import parse_json
 from odradek.broker.client.record_filter import KEY_TYPE_SIZES, parse_binary_key
 from odradek.broker.client.record_json import headers_from_json
 from odradek.broker.client.requests import build_produce, parse_produce
@@ -151,7 +152,7 @@ def _parse_header(line: str) -> tuple[str, bytes | None]:
     name, separator, text = line.strip().partition(":")
     if name.startswith('["'):
         with suppress(ValueError, RecursionError):
-            return headers_from_json([json.loads(line)])[0]
+            return headers_from_json([parse_json(line)])[0]
     elif name and separator:
         return name.strip(), text.strip().encode()
     raise FormError('Enter one header per line, as name: value or as JSON such as ["name", null].', "headers")

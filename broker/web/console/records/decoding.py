@@ -24,7 +24,7 @@ from odradek.broker.web.console.records.matching import (
 from odradek.broker.web.console.records.query import MAX_HEADERS, MAX_HEADERS_SIZE_BYTES
 from odradek.broker.web.console.schema_access import SchemaAccess
 from odradek.protocol.records.errors import InvalidBatch
-from odradek.protocol.records.schema_id import ID_BYTES, SchemaId, guess_schema_id
+from odradek.protocol.records.schema_id import SchemaId, guess_schema_id
 from odradek.protocol.records.view import Headers, RecordView
 
 MAX_ENCODED_BYTES = 1 << 20
@@ -118,9 +118,7 @@ class RecordDecoder:
     async def encode_like(self, item: Encoded, json_text: bytes) -> bytes:
         """Encode JSON with the schema and framing of a stored key or value, or raise SchemaError."""
         payload = await self._access.run(reencode, await self._resolve(item.schema_id), item.payload, json_text)
-        if item.message_indexes is None:
-            return item.data[:ID_BYTES] + payload
-        return payload.removeprefix(item.message_indexes)
+        return item.frame(payload)
 
     async def _resolve(self, schema_id: SchemaId) -> SchemaSource:
         if source := self._sources.get(schema_id):

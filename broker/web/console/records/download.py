@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
+from odradek._json import parse_json
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.consumer import ConsumerRecord
 from odradek.broker.client.record_json import DATA_FIELDS, format_json
@@ -81,7 +81,7 @@ class RecordDownload:
             for field, item in zip(DATA_FIELDS, find_schemas(view), strict=True):
                 if item and (text := decoded.get(item)):
                     with suppress(ValueError, RecursionError):
-                        overrides |= {field: json.loads(text), f"{field}SchemaId": item.schema_id}
+                        overrides |= {field: parse_json(text), f"{field}SchemaId": item.schema_id}
             record = Record(row.offset, row.timestamp or 0, view.key(), view.value(), read_all_headers(view))
             partition = TopicPartition(self._page.name, row.partition)
             message = ConsumerRecord(partition, record, batch.timestamp_type, batch.partition_leader_epoch)

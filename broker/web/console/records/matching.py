@@ -76,6 +76,6 @@ def decode_completely(source: SchemaSource, items: Sequence[Encoded]) -> list[by
     for item in items:
         (text,) = operations.decode(source, [item.payload])
         if isinstance(text, bytes) and source.schema_type == "JSON":
-            text = item.payload  # decoding rounds numbers
+            text = item.payload  # keeps the white space and the escapes
         texts.append(text if isinstance(text, bytes) and len(text) <= MAX_TEXT_BYTES else b"")
     return texts

@@ -275,7 +275,7 @@ def test_top_level_bytes_have_no_length():
         (["null", "string"], {"string": "x"}, "x"),
         (["null", record(name="n.R")], {"n.R": {}}, {}),
         (DECIMAL, 1.1, "1.10"),
-        (TIMESTAMP, "2024-01-01T00:00:00.0019Z", "2024-01-01T00:00:00.001Z"),
+        (TIMESTAMP, "2024-01-01T00:00:00.001000000Z", "2024-01-01T00:00:00.001Z"),
         (TIMESTAMP, "2024-01-01T02:00+02:00", "2024-01-01T00:00:00.000Z"),
         (record(field(DECIMAL, default="1")), {}, {"a": "0.49"}),
     ],

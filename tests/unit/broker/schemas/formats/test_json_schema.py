@@ -226,7 +226,7 @@ def test_reasons_have_paths_and_are_bounded():
 
 def test_decoding_requires_only_json():
     assert parse(STRING).decode(b"[1]") == [1]
-    for payload in (b"", b"NaN", b"1e999", b'"\xff"', b"[" * 100_000):
+    for payload in (b"", b"NaN", b'"\xff"', b"[" * 100_000):
         with pytest.raises(InvalidValue):
             parse(STRING).decode(payload)
 
