@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Iterable
-from typing import NamedTuple, TextIO
+from typing import NamedTuple
 
 ROOT_LOGGER_NAME = "root"
 LEVELS = {
@@ -48,13 +48,12 @@ class SingleLineFormatter(logging.Formatter):
         return super().formatMessage(record)
 
 
-def configure_logging(stream: TextIO) -> None:
+def configure_logging(handler: logging.Handler) -> None:
     """Configure the root logger at INFO level.
 
     Args:
-        stream: Receives one line per message.
+        handler: Receives one line per message.
     """
-    handler = logging.StreamHandler(stream)
     handler.setFormatter(SingleLineFormatter("%(asctime)s %(levelname)s %(name)s %(message)s"))
     logging.root.addHandler(handler)
     logging.root.setLevel(logging.INFO)

@@ -31,6 +31,7 @@ from odradek.broker.runtime.gc_tuning import (
     gc_disabled,
 )
 from odradek.broker.runtime.loggers import configure_logging, set_initial_levels
+from odradek.broker.runtime.output import DRAIN_TIMEOUT_S, drain_output, open_output
 from odradek.broker.runtime.signals import IGNORED_SIGNALS
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.keystores import InvalidSslConfig
@@ -91,7 +92,7 @@ class StderrStartupListener:
                 sock.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
         if os.isatty(2):
             with suppress(OSError):  # the terminal has just been closed
-                os.write(2, os.fsencode(format_banner(broker.listeners[0], broker.console_url) + "\n"))
+                sys.stderr.write(format_banner(broker.listeners[0], broker.console_url) + "\n")
 
     def on_failure(self, reason: str) -> None:
         """Print the reason to standard error."""
@@ -116,11 +117,9 @@ def run(
     """
     set_gil_switch_interval()
     load_c_library()
-    configure_logging(sys.stdout)
+    configure_logging(open_output())
     set_initial_levels(build_broker_config(resolver).logger_levels)
-    status = uvloop.run(_serve(resolver, listener or StderrStartupListener(), create_broker, stop_signals))
-    logging.shutdown()
-    return status
+    return uvloop.run(_serve(resolver, listener or StderrStartupListener(), create_broker, stop_signals))
 
 
 async def run_with_restarts(create: Callable[[int], Broker], serve: Callable[[Broker], Awaitable[int]]) -> int:
@@ -201,9 +200,9 @@ async def _run_until_stopped(broker: Broker, listener: StartupListener | None) -
         faulthandler.cancel_dump_traceback_later()
 
 
-def _exit_now(status: int) -> NoReturn:
+def _exit_now(status: int, drain_timeout_s: float = DRAIN_TIMEOUT_S) -> NoReturn:
     """Exit without waiting for threads, which may be stuck in disk I/O."""
-    logging.shutdown()
+    drain_output(drain_timeout_s)
     os._exit(status)
 
 
@@ -229,7 +228,7 @@ def _install_signal_handlers(stop_signals: Sequence[signal.Signals], request_shu
         elif signum is signal.SIGHUP:
             pass  # closing the terminal must not interrupt the shutdown
         elif time.monotonic() - first_signal_s >= DUPLICATE_SIGNAL_WINDOW_S:  # noqa: TID251 - signal handling
-            os._exit(128 + signum)
+            _exit_now(128 + signum, drain_timeout_s=0.2)
 
     for signum in {*stop_signals, *IGNORED_SIGNALS}:
         loop.add_signal_handler(signum, on_signal, signum)

@@ -15,7 +15,7 @@ from odradek.broker.runtime.loggers import configure_logging, set_initial_levels
 def stream(monkeypatch: pytest.MonkeyPatch) -> Iterator[io.StringIO]:
     stream = io.StringIO()
     before = logging.root.handlers[:], logging.root.level
-    configure_logging(stream)
+    configure_logging(logging.StreamHandler(stream))
     yield stream
     logging.root.handlers[:], logging.root.level = before
 
