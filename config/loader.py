@@ -16,16 +16,20 @@ from odradek.config.builders import build_authorizer_config, build_broker_config
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS, find_broker_key
+from odradek.config.listeners import LOOPBACK_NAME, format_local_address, is_loopback, parse_listeners
 from odradek.config.object_store import apply_store_defaults, check_tiered_storage
 from odradek.config.providers import resolve_variables
 from odradek.config.resolver import POSTGRES_URL_KEY, ConfigResolver
 from odradek.config.security_checks import check_ignored_settings
 from odradek.config.sources import ConfigLayer, SourcedValue, parse_environment, parse_overrides, read_properties
 from odradek.config.validation import check_consistency, check_cordoned_log_dirs
-from odradek.config.views import NetworkConfig
+from odradek.config.views import ListenerConfig, NetworkConfig
 
 INIT_HEADER = "# Created by: odradek init "
 """Identifies the config file of an installation. Version 0.4.0 writes this comment too, but would reject a new key."""
+
+_IMAGE_VARIABLE = "ODRADEK_IN_IMAGE"
+"""Set by the Dockerfile, because a container's command may bypass the entrypoint and its --defaults."""
 
 _BUILT_IN_ORIGIN = "built-in default"
 BUILT_IN_DEFAULTS: ConfigLayer = {
@@ -147,8 +151,11 @@ def validate_static_config(
     static_values = {
         name: value for name, value in _apply_defaults(configured, defaults).items() if name not in _DYNAMIC_ONLY_KEYS
     }
-    resolver = ConfigResolver(static_values)
     try:
+        if "listeners" not in configured and "advertised.listeners" in configured:
+            static_values["listeners"], listener_warnings = _derive_listeners(static_values, defaults, environ)
+            warnings += listener_warnings
+        resolver = ConfigResolver(static_values)
         if resolver.is_clustered:
             resolver, store_warnings = apply_store_defaults(resolver)
             warnings += _check_cluster_mode(resolver) + store_warnings
@@ -184,9 +191,7 @@ def _find_anonymous_super_user_listeners(resolver: ConfigResolver, network: Netw
     return [
         listener.name
         for listener in (*network.listeners, *network.controller_listeners)
-        if listener.host not in ("localhost", "127.0.0.1", "::1")
-        and not listener.uses_sasl
-        and (listener.protocol != "SSL" or resolver.get_for_listener("ssl.client.auth", listener.name) != "required")
+        if not is_loopback(listener.host) and not _authenticates(resolver, listener)
     ]
 
 
@@ -240,8 +245,6 @@ def _apply_defaults(configured: ConfigLayer, defaults: ConfigLayer) -> dict[str,
         raise invalid_value("broker.id", static["broker.id"].text, f"must equal node.id, {static['node.id'].text}")
     if "broker.id" in static and int(static["broker.id"].text) >= 0:
         static.setdefault("node.id", static["broker.id"])
-    if "listeners" not in static and "advertised.listeners" in static:
-        static["listeners"] = _derive_listeners(static["advertised.listeners"])
     explicit_keys = frozenset(static)
     for name, value in defaults.items():
         if name not in explicit_keys and _DEFAULT_SUPERSEDED_BY.get(name) not in explicit_keys:
@@ -249,10 +252,41 @@ def _apply_defaults(configured: ConfigLayer, defaults: ConfigLayer) -> dict[str,
     return static
 
 
-def _derive_listeners(advertised: SourcedValue) -> SourcedValue:
-    """Derive wildcard listeners from advertised.listeners, as the official Kafka image does."""
-    text = re.sub(r"://(\[[^\]]*\]|[^:,]*):", "://0.0.0.0:", advertised.text)
-    return SourcedValue(text, f"derived from advertised.listeners, {advertised.origin}")
+def _derive_listeners(
+    static: ConfigLayer, defaults: ConfigLayer, environ: Mapping[str, str]
+) -> tuple[SourcedValue, list[str]]:
+    """Return listeners for the ports of advertised.listeners, and a warning for each that clients cannot reach.
+
+    They accept connections on all interfaces only in the image, if the default listeners do, or if they authenticate.
+    """
+    advertised = static["advertised.listeners"]
+    origin = f"derived from advertised.listeners, {advertised.origin}"
+    wildcards = SourcedValue(re.sub(r"://(\[[^\]]*\]|[^:,]*):", "://0.0.0.0:", advertised.text), origin)
+    default = defaults["listeners"].text if "listeners" in defaults else ""
+    if environ.get(_IMAGE_VARIABLE) or re.search(r"://(0\.0\.0\.0|\[::\])?:", default):
+        return wildcards, []
+    resolver = ConfigResolver({**static, "listeners": wildcards})
+    brokers, controllers = parse_listeners(resolver)
+    endpoints, warnings = [], []
+    for listener in (*brokers, *controllers):
+        host, endpoint = listener.advertised_host, f"{listener.name}://0.0.0.0:{listener.port}"
+        if _authenticates(resolver, listener):
+            endpoints.append(endpoint)
+            continue
+        address = format_local_address(host if is_loopback(host) and host != LOOPBACK_NAME else "", listener.port)
+        endpoints.append(f"{listener.name}://{address}")
+        if not is_loopback(host) and listener in brokers:
+            warnings.append(
+                f"clients cannot reach the advertised host {host}: {listener.name} has no login, so it listens only on "
+                f"{address}. Secure it, or set listeners={endpoint} to give the network full access"
+            )
+    return SourcedValue(",".join(endpoints), origin), warnings
+
+
+def _authenticates(resolver: ConfigResolver, listener: ListenerConfig) -> bool:
+    return listener.uses_sasl or (
+        listener.uses_tls and resolver.get_for_listener("ssl.client.auth", listener.name) == "required"
+    )
 
 
 def _check_cluster_mode(resolver: ConfigResolver) -> list[str]:

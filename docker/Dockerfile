@@ -88,6 +88,7 @@ RUN ln -s /opt/kafka/bin/* /opt/odradek/bin/odradek /usr/bin/ \
     && ln -s /usr/bin/true /opt/bitnami/scripts/kafka/setup.sh
 ENV PATH=/opt/odradek/bin:/opt/kafka/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     LANG=C.UTF-8 \
+    ODRADEK_IN_IMAGE=1 \
     ODRADEK_DEV_HOST=0.0.0.0
 USER appuser
 VOLUME ["/etc/kafka/secrets", "/var/lib/kafka/data", "/mnt/shared/config"]

@@ -24,7 +24,8 @@ KEYS: tuple[ConfigKey, ...] = (
         ("PLAINTEXT://:9092",),
         ListOf(allow_empty=False),
         "Addresses to accept connections on, as NAME://host:port; an empty host or 0.0.0.0 means every interface. "
-        "Unlike in Kafka, a change needs a restart.",
+        "If only advertised.listeners is set, its ports are used, on loopback for a listener without a login except "
+        "in the container image. Unlike in Kafka, a change needs a restart.",
         PER_BROKER,
     ),
     broker_key(

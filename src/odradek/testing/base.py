@@ -624,7 +624,7 @@ class EmbeddedKafka(ABC):
         if not any(name in self._config for name in LISTENER_KEYS):
             protocol = SECURITY_PROTOCOL if self._is_secure else "PLAINTEXT"
             properties["listeners"] = f"{protocol}://{HOST}:{port or self._reserve_port()}"
-        elif "listeners" not in self._config:  # the config loader would derive listeners on all interfaces
+        elif "listeners" not in self._config:  # the config loader may derive listeners on all interfaces
             properties["listeners"] = re.sub(r"://[^,]*:", f"://{HOST}:", self._config["advertised.listeners"])
         if HTTP_LISTENER_KEY not in self._config:
             properties[HTTP_LISTENER_KEY] = f"{HOST}:{self._reserve_port()}"

@@ -251,11 +251,34 @@ def test_duplicate_log_directory_is_rejected(tmp_path):
         assert "log.dirs" in message and str(tmp_path) in message and "twice" in message
 
 
-def test_advertised_listeners_alone_binds_all_interfaces():
-    environ = {"KAFKA_ADVERTISED_LISTENERS": "PLAINTEXT://broker.example:9092"}
-    resolver = load_config(None, environ, []).resolver
-    listener = build_network_config(resolver).listeners[0]
-    assert (listener.host, listener.port, listener.advertised_host) == ("0.0.0.0", 9092, "broker.example")
+@pytest.mark.parametrize(
+    ("advertised", "overrides", "hosts", "is_unreachable"),
+    [
+        ("PLAINTEXT://localhost:9092", [], ["127.0.0.1"], False),
+        ("PLAINTEXT://[::1]:9092", [], ["::1"], False),
+        (
+            "PLAINTEXT://127.0.0.2:9092,C://c.example:9093",
+            ["controller.listener.names=C"],
+            ["127.0.0.2", "127.0.0.1"],
+            False,
+        ),
+        ("PLAINTEXT://broker.example:9092", [], ["127.0.0.1"], True),
+        ("SSL://broker.example:9092", [], ["127.0.0.1"], True),
+        ("SSL://broker.example:9092", ["ssl.client.auth=required"], ["0.0.0.0"], False),
+        ("SASL_SSL://broker.example:9092,PLAINTEXT://localhost:9093", [], ["0.0.0.0", "127.0.0.1"], False),
+    ],
+)
+def test_advertised_listeners_alone_leave_loopback_only_with_a_login(advertised, overrides, hosts, is_unreachable):
+    resolver, warnings = load_config(None, {"KAFKA_ADVERTISED_LISTENERS": advertised}, overrides)
+    network = build_network_config(resolver)
+    assert [each.host for each in (*network.listeners, *network.controller_listeners)] == hosts
+    assert network.listeners[0].port == 9092 and network.listeners[0].advertised_host in advertised
+    assert any("example" in each and "listeners=" in each for each in warnings) == is_unreachable
+
+
+def test_advertised_listeners_alone_bind_all_interfaces_in_the_image():
+    resolver, warnings = load_config(None, {"ODRADEK_IN_IMAGE": "1"}, ["advertised.listeners=PLAINTEXT://broker:9092"])
+    assert build_network_config(resolver).listeners[0].host == "0.0.0.0" and not warnings
 
 
 @pytest.mark.parametrize("voters", ["1@kafka-1:9093,2@kafka-2:9093", "11@controller:9093"])
