@@ -165,6 +165,8 @@ class _RouteHandler(RequestHandler):
             headers=headers,
             is_tls=peer.is_tls,
             is_loopback_listener=connection.server.is_loopback,
+            is_from_own_user=route.admit is not None and connection.is_from_own_user,
+            version=self.request.version,
             path_prefix=self.application.path_prefix,
         )
         return request if route.admit is None else route.admit(request)

@@ -1,4 +1,4 @@
-"""Checks of the headers that reveal requests from other web sites. `odradek dev` uses them without the broker."""
+"""Checks of the headers that reveal other web sites and proxies. `odradek dev` uses them without the broker."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 UNKNOWN_HOST_REASON = "unknown host name; use an IP address or add the name to odradek.http.allowed.hosts"
+PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-Ip")
 
 
 def get_host(headers: Mapping[str, str]) -> str:
@@ -32,6 +33,11 @@ def is_allowed_host(host: str, allowed_hosts: Collection[str]) -> bool:
             for name in ("localhost", ".localhost", *map(str.lower, filter(None, allowed_hosts)))
         )
     return True
+
+
+def is_proxied(headers: Mapping[str, str], version: str) -> bool:
+    """nginx adds no header by default, but forwards requests as HTTP/1.0, which no browser sends."""
+    return version == "HTTP/1.0" or any(name in headers for name in PROXY_HEADERS)
 
 
 def is_embedded_by_another_site(headers: Mapping[str, str]) -> bool:

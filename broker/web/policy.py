@@ -15,10 +15,9 @@ from odradek.config.listeners import is_loopback
 
 FORBIDDEN = "403 Forbidden"
 NO_DATA_ACCESS_REASON = (
-    "Record contents and actions are turned off. By default they need a login, or a direct connection to an HTTP "
-    "listener that is bound to a loopback address. The broker setting odradek.http.data.access changes this."
+    "Record contents and actions are turned off. By default they need a login, or a direct connection to a loopback "
+    "HTTP listener by the user who started the broker. The broker setting odradek.http.data.access changes this."
 )
-PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-Ip")
 
 
 def admit(request: HttpRequest, *, data_access: str, allowed_hosts: Collection[str]) -> HttpRequest:
@@ -67,14 +66,14 @@ def _is_localhost(host: str) -> bool:
 
 
 def _is_local(request: HttpRequest, host: str) -> bool:
-    """Return whether only this machine can reach the listener, and nothing suggests a reverse proxy."""
+    """Return whether the client is the user who started the broker, and nothing suggests a reverse proxy."""
     origin = request.headers.get("Origin")
     return (
-        request.is_loopback_listener
+        request.is_from_own_user
         and not request.path_prefix
         and _is_localhost(host)
         and (origin is None or _is_localhost(origins.parse_host_name(origin)))
-        and not any(name in request.headers for name in PROXY_HEADERS)
+        and not origins.is_proxied(request.headers, request.version)
     )
 
 

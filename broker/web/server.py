@@ -38,6 +38,7 @@ from odradek.broker.security.acl import (
     Permission,
 )
 from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.broker.web.socket_owner import is_from_own_user
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.listeners import WILDCARD_HOSTS, is_loopback
 from odradek.config.views import HTTP_LISTENER_NAME
@@ -126,6 +127,9 @@ class HttpRequest(NamedTuple):
     body: bytes = b""
     is_tls: bool = False
     is_loopback_listener: bool = False
+    is_from_own_user: bool = False
+    """Whether the listener is on loopback and the client's socket belongs to the user who started the broker."""
+    version: str = "HTTP/1.1"
     route: str = ""
     """The `HttpRoute.path` that has matched the end of `path`."""
     path_prefix: str = ""
@@ -236,6 +240,11 @@ class HttpConnection:
         self._task: asyncio.Task[None] | None = None  # None once the connection is closed
         self._timer: asyncio.TimerHandle | None = None
         self._deadline_s = 0.0
+
+    @cached_property
+    def is_from_own_user(self) -> bool:
+        """See `HttpRequest.is_from_own_user`."""
+        return self.server.is_loopback and is_from_own_user(self.socket)
 
     def start(self, task: asyncio.Task[None]) -> None:
         """Tie the connection's lifetime to the task that serves it."""

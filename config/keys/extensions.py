@@ -323,9 +323,9 @@ KEYS: tuple[ConfigKey, ...] = (
         "auto",
         OneOf(("auto", "open", "disabled")),
         "Who may read records and use actions, such as deleting a topic, in the console. auto allows users who have "
-        "logged in, and direct connections if odradek.http.listener is a loopback address. open allows everyone who "
-        "can open the console. disabled makes the console read-only and hides records. Logins and ACLs apply in "
-        "every case.",
+        "logged in, and the user who started the broker if odradek.http.listener is a loopback address. open allows "
+        "everyone who can open the console. disabled makes the console read-only and hides records. Logins and ACLs "
+        "apply in every case.",
     ),
     broker_key(
         "odradek.http.allowed.hosts",

@@ -23,6 +23,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource
 from odradek.testing._dev.operations import ROUTES, Operations
 from odradek.testing._dev.server import list_fields, list_json_types
 from odradek.testing.faults import FaultFilter
+from tests.support.clients.other_user import OTHER_UID, create_socket_as, needs_root, request_status
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.runner.ports import free_port
 
@@ -95,6 +96,19 @@ def dev(shared_dev):
 def send(producer, value):
     producer.produce("t", value)
     assert producer.flush(TIMEOUT_S) == 0
+
+
+@needs_root
+@pytest.mark.linux
+def test_proxies_and_other_users_get_no_records(dev):
+    dev.seed("secret")
+    for url in (dev.control, dev.status["console_url"]):
+        address = ("127.0.0.1", int(url.rstrip("/").rpartition(":")[2]))
+        statuses = [
+            request_status(create_socket_as(uid), address, f"GET /topics/t/records HTTP/{version}")
+            for uid, version in ((0, "1.1"), (0, "1.0"), (OTHER_UID, "1.1"))
+        ]
+        assert statuses == [200, 403, 403]
 
 
 def test_openapi_file_matches_the_implementation(shared_dev):

@@ -10,11 +10,12 @@ from contextlib import suppress
 from typing import Any, Self, cast
 
 from odradek.testing._messages import BrokerFailed, StartupInfo
-from odradek.testing._process import ProcessRunner
+from odradek.testing._process import HOST, ProcessRunner
 from odradek.testing.embedded import EmbeddedBroker
 from odradek.testing.records import Record
 
 ALLOWED_HOSTS_KEY = "odradek.http.allowed.hosts"
+DATA_ACCESS_KEY = "odradek.http.data.access"
 PRODUCER_IDS_PER_RESET = 10_000_000
 DEFAULTS = {"group.initial.rebalance.delay.ms": "0", "group.streams.initial.rebalance.delay.ms": "0"}
 
@@ -36,6 +37,7 @@ class DevBroker(EmbeddedBroker):
 
     Attributes:
         warnings: The config warnings of the latest startup.
+        is_open: Whether proxies and other users may use the control API.
     """
 
     def __init__(self, config: Mapping[str, str], addresses: Mapping[str, str]) -> None:
@@ -44,6 +46,7 @@ class DevBroker(EmbeddedBroker):
         self.warnings: list[str] = []
         self._addresses = dict(addresses)
         self._reset_count = 0
+        self.is_open = config.get(DATA_ACCESS_KEY) == "open" or f"//{HOST}:" not in config["listeners"]
 
     @property
     def advertised_address(self) -> str:

@@ -20,7 +20,7 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.imports import fast_import
 from odradek.broker.tools.cli.options import parse_key_values
 from odradek.broker.tools.cli.units import convert_units
-from odradek.testing._dev.broker import DevBroker, parse_address
+from odradek.testing._dev.broker import DATA_ACCESS_KEY, DevBroker, parse_address
 from odradek.testing._messages import BrokerFailed
 from odradek.testing._process import HOST, ReservedPort
 from odradek.testing.base import (
@@ -97,7 +97,8 @@ def _create_broker(options: Namespace, resources: ExitStack) -> DevBroker:
         config["listeners"] += f",INTERNAL://{host}:{internal_port}"
         config["listener.security.protocol.map"] = "PLAINTEXT:PLAINTEXT,INTERNAL:PLAINTEXT"
     config[HTTP_LISTENER_KEY] = f"{host}:{reserve('--console-port', options.console_port, CONSOLE_PORT)}"
-    config.setdefault("odradek.http.data.access", "open")  # the control API offers the same without a login
+    if host != HOST:
+        config.setdefault(DATA_ACCESS_KEY, "open")  # the control API offers the same without a login
     if REGISTRY_URL_KEY not in config:
         try:
             require_extras(schemas="the schema registry")

@@ -13,14 +13,16 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from http import HTTPStatus
 from types import UnionType
-from typing import Any, Literal, get_args, get_origin
+from typing import Any, Literal, cast, get_args, get_origin
 
+from tornado.http1connection import HTTP1Connection
 from tornado.httpserver import HTTPServer
 from tornado.web import Application, RequestHandler
 
 from odradek.broker.web import origins
+from odradek.broker.web.socket_owner import is_from_own_user
 from odradek.testing._awaitable import run_in_thread
-from odradek.testing._dev.broker import DevBroker
+from odradek.testing._dev.broker import DATA_ACCESS_KEY, DevBroker
 from odradek.testing._dev.operations import ROUTES, ControlError, Json, Operations
 from odradek.testing._messages import BrokerFailed
 
@@ -91,12 +93,18 @@ class _Handler(RequestHandler):
         return {"error": str(error)}
 
     def _check_sender(self) -> None:
-        """Reject web pages. This server has no pages of its own, so every origin is foreign."""
+        """Reject web pages, proxies and other users. This server has no pages, so every origin is foreign."""
         headers = self.request.headers
         if not origins.is_allowed_host(origins.get_host(headers), self._operations.broker.allowed_hosts):
             raise ControlError(HTTPStatus.FORBIDDEN, origins.UNKNOWN_HOST_REASON)
         if "Origin" in headers or origins.is_embedded_by_another_site(headers):
             raise ControlError(HTTPStatus.FORBIDDEN, "web pages may not use the control API")
+        if not self._operations.broker.is_open and (
+            origins.is_proxied(headers, self.request.version)
+            or not is_from_own_user(cast(HTTP1Connection, self.request.connection).stream.socket)
+        ):
+            reason = f"proxies and other users need --override {DATA_ACCESS_KEY}=open"
+            raise ControlError(HTTPStatus.FORBIDDEN, reason)
 
     async def _call(self, segments: Iterable[str]) -> Json | str:
         method = "GET" if self.request.method == "HEAD" else self.request.method or ""

@@ -15,7 +15,7 @@ ALICE = HttpUser("User:alice")
 
 def admit(headers: dict[str, str], data_access: str = "auto", **fields: Any) -> bool | None:
     """Return whether a request has data access, or None if it is rejected."""
-    request = HttpRequest("/", "", "", headers={"Host": HOST} | headers, **{"is_loopback_listener": True} | fields)
+    request = HttpRequest("/", "", "", headers={"Host": HOST} | headers, **{"is_from_own_user": True} | fields)
     try:
         admitted = policy.admit(request, data_access=data_access, allowed_hosts=["", "Kafka.example", ".corp.example"])
     except HttpError as error:
@@ -42,12 +42,13 @@ def test_host_header(host: str, expected: bool | None) -> None:
     [
         ("auto", {}, {}, True),
         ("auto", {}, {"path_prefix": "/kafka"}, False),
-        ("auto", {}, {"is_loopback_listener": False}, False),
-        ("auto", {}, {"is_loopback_listener": False, "user": ALICE}, True),
+        ("auto", {}, {"is_from_own_user": False}, False),
+        ("auto", {}, {"version": "HTTP/1.0"}, False),
+        ("auto", {}, {"is_from_own_user": False, "user": ALICE}, True),
         ("auto", {"X-Forwarded-For": "192.0.2.1"}, {}, False),
         ("auto", {"Forwarded": "for=192.0.2.1"}, {"user": ALICE}, True),
         ("auto", {"Origin": "https://proxy.example"}, {}, False),
-        ("open", {"Via": "proxy"}, {"is_loopback_listener": False}, True),
+        ("open", {"Via": "proxy"}, {"is_from_own_user": False}, True),
         ("disabled", {}, {"user": ALICE}, False),
     ],
 )
