@@ -93,4 +93,5 @@ class SaslGate:
         request.finish(response)
         if self._authenticator.state is State.AUTHENTICATED:
             assert self._authenticator.identity is not None
+            connection.sasl_mechanism = self._authenticator.identity.mechanism
             connection.complete_login(self._authenticator.identity.principal)

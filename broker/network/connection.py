@@ -170,6 +170,7 @@ class Connection:
         self._page_load_task: asyncio.Task[None] | None = None
         self._id_bytes = 0  # see MAX_UNCOUNTED_ID_LENGTH
         self._gate: RequestGate | None = None
+        self.sasl_mechanism = ""  # set by the gate after a login
         self._login_timeout_s = 0.0
         self._login_timer: asyncio.TimerHandle | None = None  # set until the client has authenticated
         self.on_authenticated: Callable[[Connection], None] | None = None

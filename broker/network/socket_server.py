@@ -104,6 +104,8 @@ class SocketServer:
     ) -> None:
         self._sockets = sockets
         self._tls_acceptor = tls_acceptor
+        if tls_acceptor is not None:
+            tls_acceptor.listeners.on_trust_removed = self._stop_connections
         self._config = config
         self._resource_limits = resource_limits or ResourceLimits()
         self._request_memory = RequestMemory(self._resource_limits.requests)
@@ -524,6 +526,12 @@ class SocketServer:
     def _sample_memory_users(self, tenant: str) -> list[str]:
         connections = [connection for connection in self if connection.context.tenant == tenant]
         return _sample_clients(sorted(connections, key=_estimate_memory, reverse=True))
+
+    def _stop_connections(self, listener_name: str) -> None:
+        """Make a listener's clients connect again after their pending responses, to verify their certificates."""
+        for connection in tuple(self):
+            if connection.listener.name == listener_name:
+                connection.stop()
 
     def _close_idle(self) -> None:
         """Close connections that exceed connections.max.idle.ms, including those whose client has stopped reading."""

@@ -1,8 +1,8 @@
 """The TLS state of each listener, and certificate rotation. Imported only if a listener uses TLS.
 
 A listener's stores are reloaded when its dynamic configs, its files or the values of its config providers change. New
-connections use the new context, and open ones keep theirs. Stores that cannot be used leave the previous context in
-place.
+connections use the new context, and open ones keep theirs unless a trusted certificate was removed. Stores that cannot
+be used leave the previous context in place.
 """
 
 from __future__ import annotations
@@ -73,6 +73,9 @@ class TlsListeners(dict[str, TlsListener]):
         listeners: The listeners that use TLS.
         get_resolver: Returns the current broker config, including its dynamic layers.
         run_in_executor: Runs file I/O.
+
+    Attributes:
+        on_trust_removed: Called with the name of a listener whose clients may no longer be trusted.
     """
 
     def __init__(
@@ -87,6 +90,7 @@ class TlsListeners(dict[str, TlsListener]):
         self._lock = asyncio.Lock()  # keeps a slow reload from overwriting a later one
         self._load_slots = asyncio.Semaphore(4)  # bounds the threads that a hung file can take
         self._failures: dict[str, str] = {}  # the last one logged for each listener
+        self.on_trust_removed: Callable[[str], None] = lambda name: None
 
     async def load(self) -> None:
         """Load the stores at startup, or raise InvalidSslConfig."""
@@ -164,8 +168,12 @@ class TlsListeners(dict[str, TlsListener]):
             raise InvalidSslConfig(f"listener {listener.name}: {error}") from None
 
     def _install(self, name: str, loaded: TlsListener) -> None:
-        if loaded is not self.get(name):
+        if loaded is not (previous := self.get(name)):
             self[name] = loaded
+            if previous is not None and loaded.config["ssl.client.auth"] != "none":
+                before, after = (set(each.context.settings.trusted_certificates) for each in (previous, loaded))
+                if before - after:
+                    self.on_trust_removed(name)
             expiry = datetime.fromtimestamp(loaded.certificate_expiry_ms / 1000, UTC).isoformat()
             logger.info(
                 "loaded certificates listener=%s subject=%r expiry=%s", name, loaded.certificate_subject, expiry

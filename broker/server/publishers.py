@@ -1,4 +1,4 @@
-"""Metadata publishers that apply dynamic broker configs, client quotas and the deletion of users.
+"""Metadata publishers that apply dynamic broker configs, client quotas and changed credentials.
 
 Config changes are pushed only to components that cache their config. Other components read the current config whenever
 they need it, and PartitionManager updates the log configs.
@@ -14,8 +14,10 @@ from collections.abc import Callable
 from odradek.broker.background.disk_budget import DiskBudgetManager
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
+from odradek.broker.client.peers import PEER_CLIENT_ID_PREFIX
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import BROKER_RESOURCE, TOPIC_RESOURCE, MetadataDelta, MetadataImage
+from odradek.broker.network.route import RequestContext
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.connections import ConnectionRateQuotas
@@ -24,6 +26,8 @@ from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.security.acl import CLUSTER_ACTION
+from odradek.broker.security.scram import get_mechanism_name
 from odradek.config.builders import (
     build_alter_log_dirs_config,
     build_connection_limits,
@@ -36,6 +40,7 @@ from odradek.config.builders import (
 from odradek.config.resolver import ConfigResolver
 from odradek.config.validation import find_delivery_conflict
 from odradek.config.views import MetricsConfig, NetworkConfig, QuotaConfig
+from odradek.protocol.api_keys import ApiKey
 from odradek.storage.dirs.manager import LogManager
 
 logger = logging.getLogger(__name__)
@@ -50,7 +55,10 @@ def accepts_replicas(dynamic_config: DynamicBrokerConfig, logs: LogManager, imag
 
 
 class CredentialPublisher:
-    """Closes the connections of a user who has lost its last SCRAM credential. Kafka keeps them open."""
+    """Closes the connections that logged in with a changed or removed SCRAM credential, and all of a deleted user.
+
+    Kafka keeps them open.
+    """
 
     def __init__(self, socket_server: SocketServer, image: MetadataImage) -> None:
         self._socket_server = socket_server
@@ -58,16 +66,34 @@ class CredentialPublisher:
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Close the connections immediately, so that not even a pending Fetch gets a response."""
-        previous, self._credentials = self._credentials, image.access.credentials
-        if previous is self._credentials:
+        previous, current = self._credentials, image.access.credentials
+        if previous is current:
             return
-        deleted = {user for user, _ in previous} - {user for user, _ in self._credentials}
-        principals = {f"User:{user}" for user in deleted}
-        connections = [each for each in self._socket_server if each.context.principal in principals]
+        self._credentials = current
+        deleted = {f"User:{user}" for user in {user for user, _ in previous} - {user for user, _ in current}}
+        changed = {
+            (f"User:{user}", get_mechanism_name(code))
+            for (user, code), credential in previous.items()
+            if current.get((user, code)) != credential
+        }
+        connections = [
+            each
+            for each in self._socket_server
+            if each.context.principal in deleted
+            or ((each.context.principal, each.sasl_mechanism) in changed and not _is_broker(each.context))
+        ]
         for connection in connections:
-            connection.close()
+            if connection.context.api_key == ApiKey.ALTER_USER_SCRAM_CREDENTIALS:
+                connection.stop()  # a user who changes its own password gets the response
+            else:
+                connection.close()
         if connections:
-            logger.info("closed the connections of deleted users connections=%d", len(connections))
+            logger.info("closed the connections of changed or deleted credentials connections=%d", len(connections))
+
+
+def _is_broker(context: RequestContext) -> bool:
+    """Return whether the client is another broker, which knows only the old password until it restarts."""
+    return context.client_id.startswith(PEER_CLIENT_ID_PREFIX) and context.is_authorized(CLUSTER_ACTION, audit=False)
 
 
 class ClientQuotaPublisher:

@@ -305,7 +305,12 @@ def test_dynamic_configs_rotate_the_stores_of_one_listener(start, tmp_path) -> N
     assert broker.served_certificate() == third.certificate
 
     new_ca = CertificateAuthority("CN=New")
-    assert broker.alter(truststore_location=str(new_ca.write_certificate(tmp_path / "new-ca.pem"))) == 0
+    (both := tmp_path / "both.pem").write_text(CA.certificate_pem + new_ca.certificate_pem)
+    with broker.connect() as established:
+        assert broker.alter(truststore_location=str(both)) == 0
+        assert established.versions()
+        assert broker.alter(truststore_location=str(new_ca.write_certificate(tmp_path / "new-ca.pem"))) == 0
+        established.expect_close()
     assert broker.accepts(new_ca.issue_client("CN=Alice,OU=users")) and not broker.accepts(ALICE)
     assert broker.alter(truststore_location=None) == 0
     broker.restart()

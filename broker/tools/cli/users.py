@@ -63,7 +63,7 @@ DESCRIPTIONS = {
     "them, or would keep it through another ACL. ACLs do not restrict super users.",
     "list": "List the users that have a password or ACLs.",
     "delete": "Delete a user's password and ACLs, and close its connections.",
-    "set-password": "Change a user's password, and write new client files. Old files fail at their next login.",
+    "set-password": "Change a user's password, close its connections, and write new client files.",
     "update-files": "Write a user's client files again with the cluster's current brokers, and keep the password. It "
     "is read from the existing NAME.properties.",
 }
@@ -318,19 +318,19 @@ class _Users:
         # Both passwords are on disk during the change, so that an interruption cannot lock out an administrator.
         pending = Path(f"{paths.java}{PENDING_SUFFIX}")
         write_file(pending, files.format_java())
-        for mechanism in dict.fromkeys([files.mechanism, *self._mechanisms.get(name, [])]):
+        # A change closes the connections of its mechanism, so that of this command's own login is last.
+        login, mechanisms = self._client.config.sasl, {files.mechanism, *self._mechanisms.get(name, [])}
+        for mechanism in sorted(mechanisms, key=lambda each: (login is not None and each == login.mechanism, each)):
             alter_credentials(self._client, name, {mechanism: f"password={files.password}"}, [])
         was_idempotent = paths.librdkafka.exists() and b"enable.idempotence" in paths.librdkafka.read_bytes()
         written = files.write(paths)
         pending.unlink()
-        advice = "Open connections continue, but new ones fail until you restart each client with these files."
+        advice = "Its clients are disconnected; restart each one with these files."
         self._report(f"Changed the password of {name}. {advice}", paths=written)
         if self._is_own(name):
             print_warning(
                 f"other copies of {paths.java} are outdated; update those of your backup and of other members"
             )
-        if files.is_for_cluster:
-            print_warning(f"in a cluster, clients of {paths.transactional.name} reconnect after two idle seconds")
         if was_idempotent:
             print_warning(f"producers now need {paths.producer} or {paths.transactional} instead of {paths.librdkafka}")
 
@@ -412,7 +412,9 @@ class _Users:
     def _prepare_files(self, paths: ClientPaths, default_password: str, mechanism: str | None) -> ClientFiles:
         """Copy the other settings from this connection, and check that `paths` may be replaced."""
         options, config = self._options, self._client.config
-        known = [mechanism, *self._mechanisms.get(options.name, []), config.sasl and config.sasl.mechanism]
+        # Of the user's mechanisms, prefer that of this connection, because the listener is known to accept it.
+        accepted, own = config.sasl and config.sasl.mechanism, self._mechanisms.get(options.name, [])
+        known = [mechanism, accepted if accepted in own else None, *own, accepted]
         members = fetch_members(self._client)
         previous = read_property_file(str(paths.java)) if paths.java.exists() else {}
         files = ClientFiles(

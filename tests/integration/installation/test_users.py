@@ -93,6 +93,18 @@ def test_deletion_ends_the_connections_and_acls_of_only_that_user(server: Server
     assert can_log_in("leaver.properties") and not can_log_in("old.properties") and not list_acls(server, "leaver")
 
 
+def test_a_new_password_ends_the_connections_of_only_that_user(server: Server) -> None:
+    for user in ("leaked", "safe"):
+        server.run("users", "create", user, "--consume", "*", "--group", "*")
+    with connect("leaked.properties") as leaked, connect("safe.properties") as safe:
+        connections = leaked.connection(), safe.connection()
+        assert not server.run("users", "set-password", "leaked").code
+        with pytest.raises(ClientError):
+            connections[0].request(MetadataRequest(topics=[]))
+        connections[1].request(MetadataRequest(topics=[]))
+    assert can_log_in("leaked.properties")
+
+
 def test_a_user_who_keeps_another_credential_stays_connected(server: Server) -> None:
     assert not server.run("configs", "alter", "--user", "admin", "--add-config", "SCRAM-SHA-256=[password=old]").code
     assert not server.run("configs", "alter", "--user", "admin", "--delete-config", "SCRAM-SHA-256").code
@@ -144,6 +156,7 @@ def test_sudo_gives_the_files_only_to_its_caller(
 
 def test_the_administrator_keeps_access_when_changing_its_password(server: Server) -> None:
     before = read_property_file(str(server.directory / "admin.properties"))
+    assert not server.run("configs", "alter", "--user", "admin", "--add-config", "SCRAM-SHA-256=[password=old]").code
     result = server.run("users", "set-password", "admin")
     assert not result.code and "backup" in result.err
     after = read_property_file(str(server.directory / "admin.properties"))
