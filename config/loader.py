@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from odradek._files import read_text
 from odradek.config.builders import build_authorizer_config, build_broker_config, build_network_config
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.errors import InvalidConfig, invalid_value
@@ -21,7 +22,14 @@ from odradek.config.object_store import apply_store_defaults, check_tiered_stora
 from odradek.config.providers import resolve_variables
 from odradek.config.resolver import POSTGRES_URL_KEY, ConfigResolver
 from odradek.config.security_checks import check_ignored_settings
-from odradek.config.sources import ConfigLayer, SourcedValue, parse_environment, parse_overrides, read_properties
+from odradek.config.sources import (
+    ConfigLayer,
+    SourcedValue,
+    parse_environment,
+    parse_overrides,
+    read_properties,
+    reject_shell_syntax,
+)
 from odradek.config.validation import check_consistency, check_cordoned_log_dirs
 from odradek.config.views import ListenerConfig, NetworkConfig
 
@@ -45,6 +53,26 @@ _PLUGIN_PREFIXES = ("config.providers.", "rlmm.config.", "rsm.config.")
 _CLUSTER_HINT = "several brokers form a cluster only with odradek.cluster.postgres.url"
 _PLAUSIBLE_KEY = re.compile(r"[a-z0-9_-]+|.*\..*", re.DOTALL)
 """Any other unknown key is probably part of a multi-line secret, such as a PEM key, so it is never displayed."""
+
+_REMOVED_KEYS = {
+    "advertised.host.name": "advertised.listeners",
+    "advertised.port": "advertised.listeners",
+    "auto.include.jmx.reporter": "metric.reporters",
+    "broker.id.generation.enable": "node.id",
+    "control.plane.listener.name": "controller.listener.names",
+    "delegation.token.master.key": "delegation.token.secret.key",
+    "host.name": "listeners",
+    "inter.broker.protocol.version": "the feature metadata.version (see `odradek features`)",
+    "log.message.format.version": "the feature metadata.version (see `odradek features`)",
+    "log.message.timestamp.difference.max.ms": (
+        "log.message.timestamp.before.max.ms and log.message.timestamp.after.max.ms"
+    ),
+    "port": "listeners",
+    "quota.consumer.default": "the quota consumer_byte_rate (see `odradek configs`)",
+    "quota.producer.default": "the quota producer_byte_rate (see `odradek configs`)",
+    "reserved.broker.max.id": "node.id",
+}
+"""The keys of old Kafka versions, and their replacements."""
 
 _DYNAMIC_ONLY_KEYS = frozenset(
     {
@@ -87,11 +115,14 @@ def load_config(
         InvalidConfig: A file cannot be read or the config is invalid.
     """
     file_values = {} if properties_path is None else _read_config_file(properties_path)
-    defaults = {} if defaults_path is None else read_properties(defaults_path)
+    defaults = {} if defaults_path is None else read_properties(defaults_path, is_checked=_is_plain_setting)
     if properties_path is not None and _is_installation(properties_path):
         defaults = {**defaults, "odradek.log.dir.auto.format": SourcedValue("false", "default of an installation")}
+    environment_values = parse_environment(environ)
+    for name in filter(_is_plain_setting, environment_values):  # docker run --env-file keeps quotes and comments
+        reject_shell_syntax(name, environment_values[name])
     return validate_static_config(
-        {**file_values, **parse_environment(environ), **parse_overrides(overrides)},
+        {**file_values, **environment_values, **parse_overrides(overrides)},
         {**BUILT_IN_DEFAULTS, **defaults},
         environ,
     )
@@ -100,14 +131,20 @@ def load_config(
 def _is_installation(path: str) -> bool:
     if not os.path.isfile(path):  # noqa: TID251 - process set-up; a pipe cannot be read twice
         return False
-    with open(path, encoding="latin-1") as file:  # noqa: PTH123 - process set-up
-        return file.readline().startswith(INIT_HEADER)
+    return read_text(path, allow_latin1=True).startswith(INIT_HEADER)
+
+
+def _is_plain_setting(name: str) -> bool:
+    """Return whether a key is known, and is neither a password nor a regular expression."""
+    if (key := find_broker_key(name)) is None:
+        return name.endswith(".param.allowed.paths")
+    return name.endswith(".url") or not (key.is_sensitive or name.endswith(".rules"))
 
 
 def _read_config_file(path: str) -> ConfigLayer:
     """Read the properties, in which `${config.dir}` is their directory, so that it can be moved or mounted."""
     directory = os.path.dirname(os.path.abspath(path))
-    values = read_properties(path).items()
+    values = read_properties(path, is_checked=_is_plain_setting).items()
     return {name: value._replace(text=value.text.replace("${config.dir}", directory)) for name, value in values}
 
 
@@ -214,6 +251,10 @@ def _is_extension_key(name: str) -> bool:
 
 def _suggest_key(name: str, cutoff: float = 0.85) -> str:
     """Return a hint about the key that was probably intended, or an empty string."""
+    if name in _REMOVED_KEYS:
+        return f": Kafka has replaced it with {_REMOVED_KEYS[name]}"
+    if name.startswith("zookeeper."):
+        return ": ZooKeeper is not used"
     if (config_key := TOPIC_KEYS.get(name)) is not None:
         suffix = f"; the broker equivalent is {config_key.synonyms[0].name}" if config_key.synonyms else ""
         return f": it is a topic config{suffix}"
