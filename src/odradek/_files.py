@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import re
-import tempfile
 from pathlib import Path
 
 from odradek import _platform
@@ -84,6 +83,8 @@ def write_file(path: Path, text: str, mode: int = 0o600, *, owner: os.stat_resul
     Raises:
         OSError: Its `filename` is `path`.
     """
+    import tempfile  # slow to import, and most commands only read
+
     try:
         descriptor, temporary_path = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
         try:

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from odradek.broker.tools.cli.terminal import escape_controls
+from odradek.broker.tools.cli.terminal import TerminalStream, escape_controls
 
 
 def print_lines(lines: Iterable[str]) -> None:
@@ -29,7 +29,7 @@ def print_json(value: Any) -> None:
 
 def write_stdout_bytes(data: bytes | bytearray) -> None:
     """Write all bytes to stdout and flush, escaped on a terminal. With PYTHONUNBUFFERED, this takes several writes."""
-    if sys.stdout.isatty():
+    if isinstance(sys.stdout, TerminalStream):
         data = escape_controls(data.decode(errors="backslashreplace")).encode()
     rest = memoryview(data)
     while rest:

@@ -200,6 +200,7 @@ def test_help_does_not_import_broker_modules():
             "odradek.broker.tools.cli.commands",
             "odradek.broker.tools.cli.errors",
             "odradek.broker.tools.cli.imports",
+            "odradek.broker.tools.cli.terminal",
         ]
     )
 
