@@ -18,6 +18,7 @@ from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.env.disk import Disk
 from odradek.storage.env.page_cache import advise_will_need, load
+from odradek.storage.env.posix import retry_read
 from odradek.storage.errors import StorageFailure
 
 
@@ -51,7 +52,7 @@ class ExecutorPageLoader:
 
     Args:
         max_prefetch_bytes: Maximum number of bytes to prefetch beyond a read.
-        on_failure: Called on a read error to take the log directory offline.
+        on_failure: Called on a read error, to check the segment or take the log directory offline.
         find_disk: Returns the disk that holds a file. Each disk has its own executor.
     """
 
@@ -73,9 +74,8 @@ class ExecutorPageLoader:
     async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
         """Load a range into the page cache. The caller retains ownership of the region.
 
-        A read error takes the log directory offline, so that the client's next fetch gets an error code. The current
-        response is already partly sent and cannot carry one. If the directory stayed online, the client would see only
-        a disconnect and would retry forever.
+        A read error is reported, so that the client's next fetch gets an error code. The current response is already
+        partly sent and cannot carry one. Otherwise the client would see only a disconnect and would retry forever.
 
         Raises:
             StorageFailure: The file could not be read.
@@ -84,12 +84,17 @@ class ExecutorPageLoader:
         def run() -> None:
             if prefetch_end:
                 advise_will_need(region.fd, position, prefetch_end)
-            load(region.fd, position, size)
+            read = partial(load, region.fd, position, size)
+            try:
+                read()
+            except OSError as error:
+                retry_read(error, read, region.fd, region.path, position, size)
 
         try:
             await self._run(region.path, run)
         except OSError as error:
             failure = StorageFailure(f"cannot read {region.path}: {error}", region.path)
+            failure.__cause__ = error
             self._on_failure(failure)
             raise failure from error
 

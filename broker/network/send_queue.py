@@ -13,6 +13,7 @@ prefetching.
 
 from __future__ import annotations
 
+import errno
 import os
 from enum import Enum
 from typing import Any, Final
@@ -203,13 +204,15 @@ class SendQueue:
         position = region.position + already_sent
         file = region.queued_file if isinstance(region, FileRegion) else None
         # On an isolated disk, sendfile is safe only if no write holds the inode lock and the cache probes work.
-        if file is None or (file.queue.is_idle(file) and read_resident(file.fd, position, 1) is not None):
-            sent = self._transport.sendfile(region.fd, position, chunk_size)
-        else:
-            try:
+        try:
+            if file is None or (file.queue.is_idle(file) and read_resident(file.fd, position, 1) is not None):
+                sent = self._transport.sendfile(region.fd, position, chunk_size)
+            else:
                 sent = self._send(file.read_at(min(chunk_size, MAX_GATHER_BYTES), position))
-            except DiskBusy:
-                return False
+        except OSError as error:
+            if isinstance(error, DiskBusy) or error.errno == errno.EIO:  # a page between the probes was not cached
+                return False  # loading it reports a read error
+            raise
         if not sent:
             raise TruncatedRegionError("segment file is shorter than the region being sent")
         self.size_bytes -= sent

@@ -46,7 +46,13 @@ async def scan_partition(
         while offset < min(offsets.stop, partition.log.high_watermark):
             if partition.failure is not None:
                 raise partition.failure
-            data = await _read(executors, partition, offset)
+            try:
+                data = await _read(executors, partition, offset)
+            except StorageFailure as read_failure:
+                partitions.handle_storage_failure(read_failure)  # requests a check after a bad sector
+                if partition.log.is_closed or not await _check_segments(executors, partition):
+                    raise
+                continue
             if not data and await _check_segments(executors, partition):  # the read has found new damage
                 continue
             if skipped := range(offset, parse_prefix(data).base_offset if data else LONG_MAX):

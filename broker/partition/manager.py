@@ -25,6 +25,7 @@ from odradek.config.views import LogConfig
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import StorageFailure
+from odradek.storage.log.bad_sectors import contain_bad_sector
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 
@@ -248,10 +249,11 @@ class PartitionManager:
         """Take the log directory in which an I/O error occurred offline, along with its partitions.
 
         Args:
-            failure: The error. Ignored if it is transient or its path is outside `log.dirs`.
+            failure: The error. Ignored if it is transient or its path is outside `log.dirs`. A bad sector in a
+                partition causes only a check of its segment.
         """
         log_dir = self._logs.dir_for_path(failure.path)
-        if log_dir is not None and not failure.is_transient:
+        if log_dir is not None and not failure.is_transient and not contain_bad_sector(failure, self._logs.logs):
             self.handle_log_dir_failure(log_dir, failure)
 
     def handle_log_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> None:

@@ -283,6 +283,12 @@ def evict_pages(fd: int, position: int, size: int) -> None:
         os.posix_fadvise(fd, position, size, os.POSIX_FADV_DONTNEED)
 
 
+def disable_readahead(fd: int) -> None:
+    """Make the reads of an open file load only the pages that they need. Does nothing on macOS. May raise OSError."""
+    if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+
+
 def advise_huge_pages(mapping: mmap.mmap, *, enabled: bool) -> None:
     """Ask the kernel to use or avoid transparent huge pages. Does nothing if they are unavailable.
 

@@ -24,6 +24,7 @@ from contextlib import AbstractContextManager, closing, suppress
 from odradek.storage.checkpoints.checkpoint_file import MAX_CHECKPOINT_BYTES, replace_file
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata
 from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.env.sectors import salvage
 from odradek.storage.errors import CorruptCheckpoint, DiskFull
 from odradek.storage.segment.names import (
     DELETE_DIR_SUFFIX,
@@ -51,7 +52,7 @@ def _read_entries(fs: FileSystem, log_dir: str) -> tuple[dict[TopicPartition, in
     """Return the offsets and the topic IDs in the file."""
     try:
         with closing(fs.open(os.path.join(log_dir, FIRST_FLUSHES_FILE), writable=False)) as file:
-            content = file.read_at(min(file.size(), MAX_CHECKPOINT_BYTES), 0)
+            content = salvage(file.read_at, min(file.size(), MAX_CHECKPOINT_BYTES), 0, set())
     except FileNotFoundError:
         return {}, {}
     entries = {TopicPartition(entry[1].decode(), int(entry[2])): entry for entry in _ENTRY.finditer(content)}

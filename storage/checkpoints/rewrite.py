@@ -18,6 +18,7 @@ from odradek.protocol.records.batch import HEADER_SIZE
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.checkpoints.flush_state import read_flushed_offset
 from odradek.storage.env.fs import FileSystem
+from odradek.storage.env.sectors import MAX_FOLIO_BYTES, BadSector, iter_spans, salvage
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.names import (
@@ -32,8 +33,7 @@ from odradek.storage.segment.names import (
     parse_segment_file,
 )
 
-CHUNK_BYTES = 2 * 1024 * 1024
-"""The largest unit of the page cache. Linux evicts only the units that a range covers completely."""
+CHUNK_BYTES = MAX_FOLIO_BYTES
 
 
 def rewrite_file(fs: FileSystem, path: str, start: int = 0, *, sync: bool = True) -> None:
@@ -52,11 +52,13 @@ def rewrite_file(fs: FileSystem, path: str, start: int = 0, *, sync: bool = True
         size = file.size()
         for chunk_start in range(start - start % CHUNK_BYTES, size, CHUNK_BYTES) if start < size else ():
             position = max(start, chunk_start)
-            data = file.read_at(chunk_start + CHUNK_BYTES - position, position)
+            bad_blocks: set[int] = set()
+            data = salvage(file.read_at, min(chunk_start + CHUNK_BYTES, size) - position, position, bad_blocks)
             # 2. Evict the pages, because the file system's state for them may also assume that their write succeeded.
             fs.drop_cached(path, chunk_start, CHUNK_BYTES)
             if position + len(data) == size or data != bytes(CHUNK_BYTES):  # a sparse file must not grow
-                file.write_at(data, position)
+                for span_start, span_end in iter_spans(bad_blocks, position, position + len(data)):
+                    file.write_at(data[span_start - position : span_end - position], span_start)
         if sync:
             file.sync()
 
@@ -115,7 +117,8 @@ def _find_derived_start(fs: FileSystem, path: str) -> int:
         return 0
     with closing(fs.open(path, writable=False)) as file:
         size = file.size()
-        return 0 if any(file.read_at(TIME_ENTRY.size, max(size - TIME_ENTRY.size, 0))) else size
+        start = max(size - TIME_ENTRY.size, 0)
+        return 0 if any(salvage(file.read_at, size - start, start, set())) else size
 
 
 def _find_unflushed_position(fs: FileSystem, path: str, file: SegmentFileName, offset: int) -> int | None:
@@ -131,7 +134,7 @@ def _find_unflushed_position(fs: FileSystem, path: str, file: SegmentFileName, o
         slots = range(min(index.size() // OFFSET_ENTRY.size, size // HEADER_SIZE))  # any unused slots are zero
         if count := bisect_left(slots, True, key=lambda slot: not 0 < read_entry(slot)[0] < relative_offset):
             position = max(read_entry(count - 1)[1], 0)
-    with closing(LogFile(fs, path, size)) as log, suppress(CorruptBatch):
+    with closing(LogFile(fs, path, size)) as log, suppress(CorruptBatch, BadSector):
         for start, header in log.headers(position):
             if header.last_offset >= offset:
                 break

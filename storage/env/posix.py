@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import operator
 import os
 import stat
@@ -17,12 +18,15 @@ from odradek import _platform
 from odradek._platform import IOV_MAX, preadv, pwritev
 from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace, FileCounter
 from odradek.storage.env.page_cache import DIRECT_WRITE_CHUNK_BYTES, AlignedBufferPool
+from odradek.storage.env.sectors import MAX_FOLIO_BYTES, BadSector, salvage
 from odradek.storage.errors import DESCRIPTOR_ERRNOS, SPACE_ERRNOS, SyncFailed
 
 T = TypeVar("T")
 
 READ_ONLY_FLAGS = os.O_RDONLY | os.O_NONBLOCK  # without O_NONBLOCK, opening a FIFO would block until it has a writer
 SLOW_WRITE_S = 0.1  # the lowest stall timeout
+
+logger = logging.getLogger(__name__)
 
 RunSync = Callable[[Callable[[int], None], int, str], None]
 """Called as (sync function, descriptor, path) to run an fsync or fdatasync, for example to time it."""
@@ -43,7 +47,55 @@ def _sync(run_sync: RunSync, sync: Callable[[int], None], fd: int, path: str) ->
     except OSError as error:
         if error.errno in SPACE_ERRNOS:
             raise SyncFailed(error.errno, error.strerror) from error
+        error.filename = path
         raise
+
+
+def read_fully(fd: int, path: str, size: int, position: int) -> bytes:
+    """Read `size` bytes at `position`, or fewer at end of file. May raise BadSector, or another error with `path`."""
+    try:
+        return _read(fd, size, position)
+    except OSError as error:
+        return retry_read(error, partial(_read, fd, size, position), fd, path, position, size)
+
+
+def _read(fd: int, size: int, position: int) -> bytes:
+    data = pread(fd, size, position)
+    # A read is short at the end of the file, after a signal, before a bad sector, or at the 2 GiB limit of one call.
+    while 0 < len(data) < size and (chunk := pread(fd, size - len(data), position + len(data))):
+        data += chunk
+    return data
+
+
+def retry_read(error: OSError, read: Callable[[], T], fd: int, path: str, position: int, size: int) -> T:
+    """Repeat a failed read of a byte range without readahead, which makes the neighbours of a bad sector fail too.
+
+    Raises:
+        BadSector: A block of the range is unreadable.
+        OSError: The read failed for another reason, or the whole device fails. The error names the file.
+    """
+    if error.errno == errno.EIO:
+        start, end = position - position % MAX_FOLIO_BYTES, position + size
+        try:
+            _platform.disable_readahead(fd)
+            _platform.evict_pages(fd, start, end + -end % MAX_FOLIO_BYTES - start)
+            return read()
+        except OSError as second_error:
+            if second_error.errno == errno.EIO and _is_device_readable(path):
+                raise BadSector(error.errno, error.strerror, path) from None
+    error.filename = path
+    raise error
+
+
+def _is_device_readable(path: str) -> bool:
+    """Return whether the `meta.properties` of the log directory that holds a file can be read from the device."""
+    directory = os.path.dirname(path)
+    for log_dir in (directory, os.path.dirname(directory)):
+        probe = os.path.join(log_dir, "meta.properties")
+        with suppress(OSError), closing(PosixFile(_open_regular_file(probe, READ_ONLY_FLAGS)[0], probe)) as file:
+            _platform.evict_pages(file.fd, 0, 0)
+            return bool(pread(file.fd, 1, 0))
+    return False
 
 
 class PosixFile:
@@ -80,10 +132,7 @@ class PosixFile:
 
     def read_at(self, size: int, position: int) -> bytes:
         """Read `size` bytes at `position`, or fewer at end of file."""
-        data: bytes = self.track(pread, self.fd, size, position)
-        # A read is short at the end of the file, after a signal, or at the 2 GiB limit of one call.
-        while 0 < len(data) < size and (chunk := pread(self.fd, size - len(data), position + len(data))):
-            data += chunk
+        data: bytes = self.track(read_fully, self.fd, self.path, size, position)
         return data
 
     def read_into(self, buffer: memoryview, position: int) -> int:
@@ -104,6 +153,7 @@ class PosixFile:
                 self._write_remaining(data, written, position)
         except OSError as error:
             if self.retry_when_full is None or error.errno not in SPACE_ERRNOS:
+                error.filename = self.path
                 raise
             self.retry_when_full(partial(self._write_remaining, data, 0, position), self.path)
 
@@ -352,7 +402,7 @@ class PosixFileSystem:
         return PosixDirectFile(fd, path, block_bytes, self._buffer_pool)
 
     def read_file(self, path: str) -> bytes:
-        """Return the contents of a file.
+        """Return the contents of a file, with invalid bytes in place of any bad sectors.
 
         Args:
             path: A regular file that is small enough to hold in memory.
@@ -363,10 +413,10 @@ class PosixFileSystem:
         # This avoids a file object, because startup reads thousands of small files.
         fd, size = self._open_with(_open_regular_file, path, READ_ONLY_FLAGS)
         try:
-            data = pread(fd, size, 0)
-            while len(data) < size and (chunk := pread(fd, size - len(data), len(data))):
-                data += chunk
-            return data
+            return read_fully(fd, path, size, 0)
+        except BadSector:
+            logger.error("file has a bad sector path=%s", path)
+            return salvage(partial(read_fully, fd, path), size, 0, set())
         finally:
             os.close(fd)
 

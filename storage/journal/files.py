@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from odradek.protocol.records.crc import crc32c
 from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.env.sectors import salvage
 from odradek.storage.errors import DiskFull, StorageFailure
 
 MAX_FILE_BYTES: Final = 128 * 1024 * 1024
@@ -183,7 +184,8 @@ class JournalReader:
     """Iterates over the intact entries of journal files, which must be given oldest first. May raise OSError.
 
     Attributes:
-        is_damaged: Whether a frame was missing before an intact one. A power failure can tear only the last frame.
+        is_damaged: Whether a block was unreadable, or a frame was missing before an intact one. A power failure can
+            tear only the last frame.
     """
 
     def __init__(self, fs: FileSystem, paths: list[str]) -> None:
@@ -204,10 +206,12 @@ class JournalReader:
 
     def _read_frames(self, file: File, expected_generation: int) -> Iterator[memoryview]:
         position, file_bytes = 0, file.size()
-        while len(header := file.read_at(_FRAME_HEADER_BYTES, position)) == _FRAME_HEADER_BYTES:
+        bad_blocks: set[int] = set()
+        while len(header := salvage(file.read_at, _FRAME_HEADER_BYTES, position, bad_blocks)) == _FRAME_HEADER_BYTES:
             generation, sequence, size = _FRAME_FIELDS.unpack_from(header, _CRC_BYTES)
             is_plausible = generation == expected_generation and position + size < file_bytes
-            payload = file.read_at(size, position + len(header)) if is_plausible else b""
+            payload = salvage(file.read_at, size, position + len(header), bad_blocks) if is_plausible else b""
+            self.is_damaged |= bool(bad_blocks)
             if not payload or crc32c(payload, crc32c(header[_CRC_BYTES:])) != int.from_bytes(header[:_CRC_BYTES]):
                 position += BLOCK_BYTES
                 continue

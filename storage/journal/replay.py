@@ -30,6 +30,7 @@ from odradek.storage.checkpoints.flush_state import create_roll_marker, parse_ro
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata, write_partition_metadata
 from odradek.storage.checkpoints.rewrite import rewrite_file, rewrite_unflushed
 from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.env.sectors import BLOCK_BYTES, BadSector, iter_spans, salvage
 from odradek.storage.errors import CorruptCheckpoint, DiskFull, StorageFailure
 from odradek.storage.journal.files import JournalEntry, JournalReader, list_journal_files
 from odradek.storage.segment.names import (
@@ -39,6 +40,7 @@ from odradek.storage.segment.names import (
     parse_segment_file,
     segment_file_name,
 )
+from odradek.storage.segment.quarantine import mark_damaged
 from odradek.storage.types import TopicPartition
 
 KEPT_SUFFIX = ".kept"
@@ -170,6 +172,7 @@ class JournalReplay:
         for entry in reader:
             replay = by_id.get((entry.topic_id, entry.partition))
             if replay is not None and (is_read_only or entry.start_offset >= replay.target.recovery_point):
+                replay.follows_damage = reader.is_damaged
                 replay.add(entry)
                 buffered_bytes += len(entry.data)
             elif replay is None and (unidentified := by_id.get((None, entry.partition))):
@@ -185,6 +188,8 @@ class JournalReplay:
             if replay.is_disk_full:
                 self._incomplete[replay.target.tp] = replay.target
             self.restored_bytes += replay.restored_bytes
+            if replay.has_bad_sector:
+                self.problem = f"the log of {replay.target.tp} has a bad sector"
             if replay.has_diverged:
                 self.problem = f"the log of {replay.target.tp} lacks records of the journal, and has been changed since"
         if reader.is_damaged:
@@ -205,7 +210,8 @@ class _LogReplay:
         self._roll_markers: set[int] = set()
         self.unsynced_paths: set[str] = set()
         self.restored_bytes = 0
-        self.has_diverged = self.is_disk_full = False
+        self.follows_damage = False  # entries may be missing because of a damaged frame
+        self.has_diverged = self.is_disk_full = self.has_bad_sector = False
 
     def read_topic_id(self) -> bytes | None:
         """Return the log's topic ID. That of a new log is also known if a power failure has removed its file."""
@@ -252,11 +258,14 @@ class _LogReplay:
             is_expired = entry.segment_base_offset < base_offsets[0]
             self.has_diverged = not is_expired and not self._has_survived(path, entry)
             return
-        elif entry.segment_base_offset > max(base_offsets, default=-1) and not entry.position:
+        elif entry.segment_base_offset > max(base_offsets, default=-1) and (self.follows_damage or not entry.position):
             self.has_diverged = self._has_later_epoch(parse_header(entry.data))
             if not self.has_diverged:
                 if base_offsets:
-                    create_roll_marker(self._fs, self.target.path, entry.start_offset, is_required=True)
+                    end_offset = entry.segment_base_offset if entry.position else entry.start_offset
+                    create_roll_marker(self._fs, self.target.path, end_offset, is_required=True)
+                    if self.follows_damage:
+                        mark_damaged(self._fs, self.target.path, base_offsets[-1])
                 self._fs.open(path, create=True).close()
                 base_offsets.append(entry.segment_base_offset)
         if not self.has_diverged and self._is_unflushed(entry.segment_base_offset) and not self._is_compacted(entry):
@@ -265,8 +274,11 @@ class _LogReplay:
                 self._lost_topic_id = None
                 self.unsynced_paths.add(path)
             with closing(self._fs.open(path)) as file:
+                if self.follows_damage and _is_after_gap(file, entry.position):
+                    # Recovery would otherwise take the gap for a torn write, and truncate the acknowledged batches.
+                    mark_damaged(self._fs, self.target.path, entry.segment_base_offset)
                 # An append that bypassed the journal may be lost. No later one was acknowledged in that case.
-                if entry.position <= file.size():
+                if self.follows_damage or entry.position <= file.size():
                     self._restore(file, entry)
 
     def _has_survived(self, path: str, entry: JournalEntry) -> bool:
@@ -274,7 +286,7 @@ class _LogReplay:
         if self._is_compacted(entry):
             *_, (_, last) = iter_batches(entry.data)
             return not self._has_later_epoch(last)
-        with suppress(FileNotFoundError), closing(self._fs.open(path, writable=False)) as file:
+        with suppress(FileNotFoundError, BadSector), closing(self._fs.open(path, writable=False)) as file:
             return file.read_at(len(entry.data), entry.position).startswith(entry.data)
         return False
 
@@ -303,7 +315,8 @@ class _LogReplay:
         return may_be_compacted and self._has_later_epoch(parse_header(entry.data)._replace(base_offset=LONG_MAX))
 
     def _restore(self, file: File, entry: JournalEntry) -> None:
-        stored = file.read_at(len(entry.data), entry.position)
+        bad_blocks: set[int] = set()
+        stored = salvage(file.read_at, len(entry.data), entry.position, bad_blocks)
         if stored.startswith(entry.data):
             return
         start, header = next(
@@ -313,9 +326,22 @@ class _LogReplay:
         )
         self.has_diverged = self._has_later_epoch(header) or _is_replaced(file, entry.position + start, header)
         if not self.has_diverged:
-            file.write_at(entry.data[start:], entry.position + start)
-            self.unsynced_paths.add(file.path)
-            self.restored_bytes += len(entry.data) - start
+            self._write(file, entry._replace(position=entry.position + start, data=entry.data[start:]), bad_blocks)
+
+    def _write(self, file: File, entry: JournalEntry, bad_blocks: set[int]) -> None:
+        """Write an entry, except to the bad blocks that also hold other bytes. Only a whole block can replace one."""
+        start, data, size = entry.position, entry.data, file.size()
+        end = padded_end = start + len(data)
+        if end >= size and end - end % BLOCK_BYTES in bad_blocks:
+            data, padded_end = memoryview(bytes(data) + bytes(-end % BLOCK_BYTES)), end + -end % BLOCK_BYTES
+        skipped = [block for block in bad_blocks if not start <= block <= padded_end - BLOCK_BYTES]
+        self.has_bad_sector |= bool(skipped)
+        for span_start, span_end in iter_spans(skipped, start, padded_end):
+            file.write_at(data[span_start - start : span_end - start], span_start)
+            self.restored_bytes += min(span_end, end) - span_start
+        if padded_end > end and file.size() == padded_end:
+            file.truncate(end)
+        self.unsynced_paths.add(file.path)
 
     def _has_later_epoch(self, lost: BatchHeader) -> bool:
         """Return whether a broker without a journal, such as Kafka, has begun an epoch in place of a lost batch."""
@@ -326,12 +352,18 @@ class _LogReplay:
         return any(epoch > lost.partition_leader_epoch and offset <= lost.base_offset for epoch, offset in epochs)
 
 
+def _is_after_gap(file: File, position: int) -> bool:
+    """Return whether the bytes before a position are missing or zeros."""
+    size = min(position, HEADER_SIZE)
+    return position > file.size() or (size > 0 and not any(salvage(file.read_at, size, position - size, set())))
+
+
 def _is_replaced(file: File, position: int, lost: BatchHeader) -> bool:
     """Return whether another intact batch is stored in place of a lost one."""
     try:
         stored = parse_header(file.read_at(HEADER_SIZE, position))
-    except RecordsError:
+        is_candidate = stored.crc != lost.crc and stored.base_offset == lost.base_offset
+        is_complete = position + stored.size_bytes <= file.size()
+        return is_candidate and is_complete and has_valid_crc(file.read_at(stored.size_bytes, position), 0, stored)
+    except (RecordsError, BadSector):
         return False
-    is_candidate = stored.crc != lost.crc and stored.base_offset == lost.base_offset
-    is_complete = position + stored.size_bytes <= file.size()
-    return is_candidate and is_complete and has_valid_crc(file.read_at(stored.size_bytes, position), 0, stored)

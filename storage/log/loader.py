@@ -37,6 +37,7 @@ from odradek.storage.checkpoints.checkpoint_file import FLUSH_TMP_SUFFIX, TMP_SU
 from odradek.storage.checkpoints.flush_state import FlushedOffset, parse_roll_markers, read_flushed_offset
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata, write_partition_metadata
 from odradek.storage.env.fs import DirEntry, File
+from odradek.storage.env.sectors import BadSector
 from odradek.storage.errors import CorruptCheckpoint, CorruptIndex, CorruptRecord, InconsistentTopicId
 from odradek.storage.log.integrity import SegmentCheck, correct_txn_index
 from odradek.storage.log.producer_replay import (
@@ -80,7 +81,7 @@ from odradek.storage.segment.names import (
 from odradek.storage.segment.quarantine import QUARANTINE_DIR, list_damaged, unmark_damaged
 from odradek.storage.segment.recovery import repair_rolled_segment
 from odradek.storage.segment.scan import OffsetOverflow
-from odradek.storage.segment.segment import LogSegment
+from odradek.storage.segment.segment import LogSegment, describe_index_error
 from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns, encode_aborted_txns
 from odradek.storage.stats import LoadProgress
 
@@ -250,6 +251,8 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
     parsed_names = {name: file for name in files if (file := parse_segment_file(name)) is not None}
     state.roll_markers = tuple(parse_roll_markers(files))
     flushed = read_flushed_offset(state.fs, state.path) if FLUSHED_OFFSET_FILE in files else None
+    if flushed is None and FLUSHED_OFFSET_FILE in files:  # a write in place would fail if it has a bad sector
+        state.fs.unlink(os.path.join(state.path, FLUSHED_OFFSET_FILE))
     if flushed is not None and flushed.is_truncated and not parameters.had_clean_shutdown:
         parameters = parameters._replace(
             recovery_point=min(parameters.recovery_point, flushed.offset),
@@ -462,11 +465,12 @@ def _load_segment(state: LogState, base_offset: int, entries: Mapping[str, DirEn
 def _has_usable_txn_index(state: LogState, parameters: LoadParameters, segment: LogSegment) -> bool:
     try:
         segment.txn_index.sanity_check()
-    except CorruptIndex as error:
+    except (CorruptIndex, BadSector) as error:
+        path, reason = describe_index_error(error)
         if parameters.had_clean_shutdown or segment not in _tail_segments_to_check(state, parameters):
-            logger.warning("recovering segment path=%s reason=%s", error.path, error.reason)
+            logger.warning("recovering segment path=%s reason=%s", path, reason)
         else:  # routine after a power failure
-            logger.info("recovering segment path=%s reason=the transaction index was not flushed", error.path)
+            logger.info("recovering segment path=%s reason=the transaction index was not flushed", path)
         return False
     return True
 
@@ -551,7 +555,7 @@ def _check_offset_overflow(state: LogState, segment: LogSegment) -> None:
         return
     try:
         end_offset = segment.next_offset()
-    except CorruptBatch as error:
+    except (CorruptBatch, BadSector) as error:
         logger.warning("found corrupt batch path=%s reason=%s", segment.log.path, error)
         return
     segment.ensure_offset_in_range(end_offset - 1)
@@ -562,7 +566,7 @@ def _ends_as_recorded(segment: LogSegment, evidence: FlushEvidence) -> bool:
         return (
             segment.next_offset() == evidence.likely_end_offset and segment.base_offset not in evidence.damaged_segments
         )
-    except CorruptBatch:
+    except (CorruptBatch, BadSector):
         return False
 
 

@@ -11,11 +11,14 @@ from collections.abc import Callable, Collection, Mapping
 from struct import Struct
 from typing import NamedTuple
 
+from odradek.storage.env.sectors import BadSector
 from odradek.storage.errors import SPACE_ERRNOS, CorruptRecord, NoSpaceForRecovery
 from odradek.storage.log.integrity import has_abort_in, record_damage, restore_batch
 from odradek.storage.log.state import LogState
 from odradek.storage.segment.damage import (
+    BAD_SECTOR,
     MAX_EPOCH,
+    MAX_RECORDS_PER_BYTE,
     MISSING_BATCHES,
     SECTOR_BYTES,
     UNUSED_SPACE,
@@ -181,8 +184,11 @@ class SegmentRecovery:
             self._on_lost(damage.first_offset, self._kept[-1].end_offset or 0)
             return True
         if not self._should_keep(damage, is_tail=is_tail):
-            self._save_truncated_data(damage)
-            return False
+            try:
+                self._save_truncated_data(damage)
+                return False
+            except BadSector:  # the error may be transient, and the bytes that follow have no other copy
+                self._is_flushed = True
         if damage.restored is not None:
             restore_batch(self._state, self._segment.log, damage)
             self._state.stats.restored_batches += 1
@@ -199,6 +205,8 @@ class SegmentRecovery:
 
     def _should_keep(self, damage: DamagedRange, *, is_tail: bool) -> bool:
         evidence, config = self._evidence, self._state.config
+        if damage.reason == BAD_SECTOR:
+            return True
         if damage.reason == UNUSED_SPACE:
             return damage.first_offset != self._end_offset and (
                 damage.first_offset < evidence.min_end_offset or (self._is_flushed and self._end_offset is not None)
@@ -221,7 +229,9 @@ class SegmentRecovery:
         if is_recorded and self._evidence.had_clean_shutdown:
             return recorded_offset
         count, position = count_damaged_offsets(log, damage.position, damage.end_position)  # flushed more recently
-        if not is_recorded and position < damage.end_position:
+        if damage.reason == BAD_SECTOR:  # the batches may have been acknowledged, and may become readable again
+            count += (damage.end_position - position) * MAX_RECORDS_PER_BYTE
+        elif not is_recorded and position < damage.end_position:
             mark_damaged(self._state.fs, self._state.path, self._segment.base_offset)
             raise CorruptRecord(f"cannot establish the log end offset: path={log.path} {damage.describe()}")
         return max(recorded_offset, damage.first_offset + count)

@@ -42,6 +42,7 @@ from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch, RecordsError
 from odradek.protocol.records.varint import encode_varint, read_varint, read_varlong
 from odradek.protocol.records.view import read_int32, read_int64
+from odradek.storage.env.sectors import has_bad_block
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, MIN_LEGACY_SIZE, BatchView, LogFile
 from odradek.storage.segment.names import MAX_OFFSET
@@ -57,7 +58,10 @@ MISSING_BATCHES: Final = "missing batches"
 """The reason of an empty range that stands for flushed batches that are no longer in the file."""
 TORN_BATCH: Final = "torn batch"
 MALFORMED_MARKER: Final = "malformed transaction marker"
+BAD_SECTOR: Final = "bad sector"
 SECTOR_BYTES: Final = 512
+MAX_RECORDS_PER_BYTE: Final = 16
+"""Overestimates the offsets in a damaged tail. zstd packs about two empty records into a byte."""
 
 _MARKER_BYTES: Final = 78
 _MAX_MARKER_ATTEMPTS: Final = 100
@@ -117,7 +121,7 @@ def find_trailing_zeros(log: LogFile) -> int:
     """Return the position from which `log` contains only zeros. Blocks on disk I/O."""
     for end in range(log.size, 0, -WINDOW_BYTES):
         start = max(end - WINDOW_BYTES, 0)
-        data = log.read(start, end - start)
+        data = log.salvage(start, end - start)
         if data != bytes(len(data)):
             return start + len(data.rstrip(b"\0"))
     return 0
@@ -130,18 +134,18 @@ def is_torn_write(log: LogFile, damage: DamagedRange) -> bool:
         log: The file. It is read, which blocks.
         damage: One of its ranges.
     """
-    if damage.restored is not None:
+    if damage.restored is not None or damage.reason == BAD_SECTOR:
         return False
     position, end = damage.position, damage.end_position
     if damage.reason == TORN_BATCH and end == log.size:
-        data = log.read(position, PREFIX_SIZE)
+        data = log.salvage(position, PREFIX_SIZE)
         if len(data) < PREFIX_SIZE or data[MAGIC_OFFSET] <= MAGIC_V2:
             return True
     zeros = bytes(LOG_OVERHEAD)
-    if damage.reason == UNUSED_SPACE or zeros in (log.read(position, len(zeros)), log.read(end - 1, len(zeros))):
+    if damage.reason == UNUSED_SPACE or zeros in (log.salvage(position, len(zeros)), log.salvage(end - 1, len(zeros))):
         return True
     for start in range(position - position % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES):
-        if not log.read(start, SECTOR_BYTES).strip(b"\0"):
+        if not log.salvage(start, SECTOR_BYTES).strip(b"\0"):
             return True
     return False
 
@@ -158,7 +162,7 @@ def count_damaged_offsets(log: LogFile, position: int, end_position: int) -> tup
     """
     total = 0
     while position + HEADER_SIZE <= end_position:
-        header = header_from_fields(HEADER.unpack(log.read(position, HEADER_SIZE)))
+        header = header_from_fields(HEADER.unpack(log.salvage(position, HEADER_SIZE)))
         if header.magic != MAGIC_V2 or not HEADER_SIZE <= header.size_bytes <= end_position - position:
             break
         count = header.record_count
@@ -172,7 +176,7 @@ def count_damaged_offsets(log: LogFile, position: int, end_position: int) -> tup
 
 def _restore_count(log: LogFile, position: int, header: BatchHeader) -> int:
     """Return whichever of a header's two counts the CRC confirms when both fields have it, or 0."""
-    records = log.read(position + HEADER_SIZE, header.size_bytes - HEADER_SIZE)
+    records = log.salvage(position + HEADER_SIZE, header.size_bytes - HEADER_SIZE)
     for count in (header.record_count, header.last_offset_delta + 1):
         if 0 < count <= MAX_RELATIVE_OFFSET:
             corrected = HEADER.pack(*header._replace(last_offset_delta=count - 1, record_count=count))
@@ -205,7 +209,7 @@ def iter_segment(
         is in its buffer; read the rest with `log.read`.
 
     Raises:
-        OSError: A read failed.
+        OSError: A read failed, other than at a bad sector, which is damage.
     """
     scanner = _Scanner(log, base_offset, MAX_OFFSET if end_offset is None else end_offset, max_epoch, likely_end_offset)
     pending: DamagedRange | None = None
@@ -214,6 +218,12 @@ def iter_segment(
         batch = item if isinstance(item, BatchView) else item.restored
         if batch is not None and batch.attributes & CONTROL_BIT and _is_malformed_marker(batch):
             item = DamagedRange(position, batch.size, batch.base_offset, None, MALFORMED_MARKER)
+        if log.bad_blocks and has_bad_block(log.bad_blocks, position, item.size):  # even if it could be restored
+            first_offset = item.base_offset if isinstance(item, BatchView) else item.first_offset
+            pending = pending or DamagedRange(position, 0, first_offset, None, BAD_SECTOR)
+            position += item.size
+            pending = _extend(pending, position)._replace(reason=BAD_SECTOR)
+            continue
         if isinstance(item, BatchView):
             position += item.size
             first_offset = item.base_offset
@@ -485,7 +495,7 @@ class _Scanner:
             is_confirmed = base_offset == self._next_offset + self._damaged_count
             is_confirmed = is_confirmed or self._likely_end_offset in (base_offset, end_offset)
             # A single zero byte is no evidence, because every record without headers ends with a zero byte.
-            if is_confirmed or self._log.read(max(batch.position - 2, 0), 2) != bytes(2):
+            if is_confirmed or self._log.salvage(max(batch.position - 2, 0), 2) != bytes(2):
                 return False
             min_increase = 1 << ((base_offset.bit_length() + 7) // 8 * 8)
         next_intact = self._batch_at(self._find_batch(batch.position + batch.size))
@@ -509,7 +519,7 @@ class _Scanner:
         return epoch if previous <= epoch <= limit else neighbour
 
     def _with_prefix(self, position: int, size: int, prefix: bytes) -> BatchView:
-        return BatchView(prefix + self._log.read(position + len(prefix), size - len(prefix)), 0, position)
+        return BatchView(prefix + self._log.salvage(position + len(prefix), size - len(prefix)), 0, position)
 
     # --- finding the end of damage ---
 
@@ -517,7 +527,7 @@ class _Scanner:
         size = self._log.size
         if position >= self._find_trailing_zeros():
             return DamagedRange(position, size - position, self._next_offset, None, UNUSED_SPACE)
-        data = self._log.read(position, HEADER_SIZE)
+        data = self._log.salvage(position, HEADER_SIZE)
         if len(data) < HEADER_SIZE or self._budget < 0:
             return DamagedRange(position, size - position, self._next_offset, None, reason)
         header = header_from_fields(HEADER.unpack(data))
@@ -575,7 +585,7 @@ class _Scanner:
 
     def _restore_marker(self, position: int, crc: int) -> BatchView | None:
         """Correct one wrong byte in a transaction marker, which is short enough for its CRC to identify the byte."""
-        data = bytearray(self._log.read(position, _MARKER_BYTES))
+        data = bytearray(self._log.salvage(position, _MARKER_BYTES))
         content = memoryview(data)[CRC_DATA_START:]
         if (crc32c(content) ^ crc).to_bytes(4, "big").count(0) == 3:
             content_crc = crc32c(content).to_bytes(4, "big")
@@ -620,7 +630,7 @@ class _Scanner:
             following = self._batch_at(next_start)
             value_length = encode_varint(end - start)
             is_embedded = (
-                self._log.read(max(start - len(value_length), 0), len(value_length)) == value_length
+                self._log.salvage(max(start - len(value_length), 0), len(value_length)) == value_length
                 or 0 < next_start - end < MIN_LEGACY_SIZE
                 or (next_start > end and following is not None and following.base_offset < next_offset)
             )
@@ -633,7 +643,7 @@ class _Scanner:
         """Return the first position with a valid CRC and possible offsets, or the file size."""
         pattern = _V2_PATTERN if self._has_seen_v2 else _ANY_PATTERN
         while position < self._find_trailing_zeros() and self._budget >= 0:
-            data = self._log.read(position, _SEARCH_BYTES + HEADER_SIZE)
+            data = self._log.salvage(position, _SEARCH_BYTES + HEADER_SIZE)
             if data.count(0) < len(data):
                 for match in pattern.finditer(data, MAGIC_OFFSET):
                     self._budget -= _CANDIDATE_COST
@@ -669,7 +679,7 @@ class _Scanner:
     def _checksum(self, start: int, end: int, crc: int, is_legacy: bool) -> int:
         self._budget -= end - start
         for position in range(start, end, WINDOW_BYTES):
-            data = self._log.read(position, min(WINDOW_BYTES, end - position))
+            data = self._log.salvage(position, min(WINDOW_BYTES, end - position))
             crc = crc32(data, crc) if is_legacy else crc32c(data, crc)
         return crc
 
@@ -695,4 +705,4 @@ class _Scanner:
         return 0
 
     def _fill(self, position: int, size: int) -> None:
-        self._window, self._window_position = self._log.read(position, size), position
+        self._window, self._window_position = self._log.salvage(position, size), position

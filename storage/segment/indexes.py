@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.env.sectors import salvage
 from odradek.storage.errors import DESCRIPTOR_ERRNOS, CorruptIndex, DiskFull
 from odradek.storage.segment.names import INDEX_SUFFIX, TIME_INDEX_SUFFIX, resolve_index_path
 from odradek.storage.segment.open_files import OpenSegmentHandle
@@ -102,7 +103,7 @@ class IndexFile:
     def replace(self, entries: bytes | bytearray) -> None:
         """Replace all entries, skipping the write if the file already matches."""
         file = self._open()
-        if file.size() != len(entries) or file.read_at(len(entries), 0) != entries:
+        if file.size() != len(entries) or salvage(file.read_at, len(entries), 0, set()) != entries:
             file.truncate(0)  # leave no stale bytes after shorter content
             if entries:
                 file.write_at(entries, 0)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from struct import Struct
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, final
 from zlib import crc32
@@ -39,6 +39,7 @@ from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.protocol.records.view import RecordView, read_int32, read_int64, view_records
 from odradek.storage.env.fs import Buffer, DirectFile, File, FileSystem
+from odradek.storage.env.sectors import BadSector, salvage
 from odradek.storage.errors import DISK_FAILURE_ERRNOS
 from odradek.storage.segment.direct_io import MAX_COPIED_BYTES, DirectAppender, DirectWrite, try_reserve
 from odradek.storage.segment.open_files import OpenSegmentHandle
@@ -72,6 +73,7 @@ Holes = tuple[tuple[int, int], ...]
 """The ascending (start, end) positions of the known damaged ranges of a file."""
 
 _MAX_FILTERED_PRODUCERS: Final = 10_000
+_NO_BLOCKS: Final[frozenset[int]] = frozenset()
 _NO_BYTES: Final = memoryview(b"")
 
 
@@ -116,6 +118,7 @@ class LogFile:
         "_fs",
         "_has_reserved_space",
         "_queue",
+        "bad_blocks",
         "direct_appender",
         "file",
         "holes",
@@ -136,6 +139,7 @@ class LogFile:
         holes: Holes = (),
     ) -> None:
         self.holes = holes
+        self.bad_blocks: Set[int] = _NO_BLOCKS  # those that `salvage` has found
         self._fs = fs
         self._queue = queue or WriteQueue()
         self.path = path
@@ -330,6 +334,19 @@ class LogFile:
             return self.direct_appender.read(position, position + size)
         return (self.file or self.open()).read_at(size, position)
 
+    def salvage(self, position: int, size: int) -> bytes:
+        """Like `read`, but with invalid bytes in place of bad sectors, which are added to `bad_blocks`."""
+        if not self.bad_blocks:
+            try:
+                return self.read(position, size)
+            except BadSector:
+                pass
+        bad_blocks = set(self.bad_blocks)
+        size = min(size, self.size - position)
+        data = salvage(lambda count, start: self.read(start, count), size, position, bad_blocks)
+        self.bad_blocks = bad_blocks
+        return data
+
     def find_batch(self, offset: int, position: int) -> int | None:
         """Find the first batch whose last offset is at or above `offset`.
 
@@ -345,7 +362,7 @@ class LogFile:
         unpack = _OFFSET_FIELDS.unpack_from
         while position < self.size:
             position, end = intact_span(self.holes, position, self.size)
-            window = self.read(position, HEADER_WINDOW_BYTES)
+            window = self._read_window(position, HEADER_SIZE, HEADER_WINDOW_BYTES)
             if len(window) < HEADER_SIZE:
                 if len(window) < MIN_LEGACY_SIZE:
                     return None
@@ -380,7 +397,7 @@ class LogFile:
         first_end = window_start = position
         end = intact_span(self.holes, position, self.size)[1]
         while window_start < end:
-            window = self.read(window_start, HEADER_WINDOW_BYTES)
+            window = self._read_window(window_start, LOG_OVERHEAD, HEADER_WINDOW_BYTES)
             window_pos = 0
             while window_pos + LOG_OVERHEAD <= len(window) and window_start + window_pos < end:
                 length: int = read_int32(window, window_pos + 8)
@@ -472,10 +489,16 @@ class LogFile:
             position += size
 
     def _read_at_least(self, min_size: int, position: int, size: int) -> bytes:
-        data = self.read(position, max(min_size, size))
+        data = self._read_window(position, min_size, max(min_size, size))
         if len(data) < min_size:
             raise CorruptBatch(f"{self.path} is shorter than its expected size of {self.size} bytes")
         return data
+
+    def _read_window(self, position: int, min_size: int, size: int) -> bytes:
+        """Read up to `size` bytes, but not into known damage, which may be a bad sector."""
+        if self.holes:
+            size = max(min(size, intact_span(self.holes, position, self.size)[1] - position), min_size)
+        return self.read(position, size)
 
     def truncate(self, size: int) -> None:
         """Truncate the file and its logical size to `size` bytes.

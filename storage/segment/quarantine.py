@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import logging
 import os.path
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from odradek.storage.env.fs import FileSystem
+from odradek.storage.env.sectors import BadSector
 
 QUARANTINE_DIR = "quarantine"
 MAX_FILES = 100
@@ -23,7 +24,13 @@ logger = logging.getLogger(__name__)
 
 
 def quarantine(
-    fs: FileSystem, path: str, position: int = 0, end: int | None = None, *, max_bytes: int | None = None
+    fs: FileSystem,
+    path: str,
+    position: int = 0,
+    end: int | None = None,
+    *,
+    max_bytes: int | None = None,
+    link: Callable[[str, str], None] | None = None,
 ) -> str:
     """Durably copy a byte range of a file to the quarantine of its directory. Blocks on disk I/O.
 
@@ -33,6 +40,8 @@ def quarantine(
         end: End of the range, or None for the end of the file.
         max_bytes: Older copies are deleted until they have at most this size and MAX_FILES files; the new
             copy is always kept. With None, the copy is not counted and is never deleted automatically.
+        link: Creates a hard link instead if the file has a bad sector, which may become readable again. The caller
+            must then replace the file, and not write to it.
 
     Returns:
         The path of the copy: `quarantine/<sequence number>-<file name>-<position>.saved`, or `.original` if `max_bytes`
@@ -44,9 +53,11 @@ def quarantine(
     [target] = _prepare(fs, [path], position, max_bytes)
     try:
         _copy(fs, path, target, position, fs.file_size(path) if end is None else end)
-    except OSError:
+    except OSError as error:
         fs.unlink(target)
-        raise
+        if not isinstance(error, BadSector) or link is None:
+            raise
+        link(path, target)
     fs.sync_dir(os.path.dirname(target))
     return target
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from odradek.protocol.records.batch import NO_LEADER_EPOCH
 from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.env.sectors import BadSector
 from odradek.storage.segment.damage import UNUSED_SPACE, WINDOW_BYTES, DamagedRange, iter_segment
 from odradek.storage.segment.log_file import BatchCallback, BatchView
 from odradek.storage.segment.scan import DamageCallback, SegmentScan, SegmentScanResult
@@ -90,7 +91,7 @@ def repair_rolled_segment(segment: LogSegment, next_base_offset: int) -> bool:
     log_file = segment.log
     valid_bytes, next_offset = segment.last_indexed_position(), segment.base_offset
     largest = segment.largest_timestamp, segment.offset_of_largest_timestamp
-    with suppress(CorruptBatch):
+    with suppress(CorruptBatch, BadSector):
         for position, header in log_file.headers(valid_bytes):
             if not next_offset <= header.last_offset < next_base_offset:
                 break

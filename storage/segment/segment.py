@@ -26,8 +26,9 @@ from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.env.fs import Buffer, File, FileSystem
+from odradek.storage.env.sectors import BadSector
 from odradek.storage.errors import CorruptIndex, DiskBusy, IndexTooSmall
-from odradek.storage.segment.damage import DamagedRange
+from odradek.storage.segment.damage import BAD_SECTOR, DamagedRange
 from odradek.storage.segment.indexes import (
     MAX_INDEX_INTERVAL_BYTES,
     MAX_RELATIVE_OFFSET,
@@ -107,6 +108,11 @@ def check_index_size(config: LogConfig) -> None:
     needed_bytes = max(OFFSET_ENTRY.size, TIME_ENTRY.size)
     if config.segment_index_bytes < needed_bytes:
         raise IndexTooSmall(config.segment_index_bytes, needed_bytes)
+
+
+def describe_index_error(error: CorruptIndex | BadSector) -> tuple[str, str]:
+    """Return the path of an index that must be rebuilt, and the reason."""
+    return (error.path, error.reason) if isinstance(error, CorruptIndex) else (error.filename, BAD_SECTOR)
 
 
 class LogSegment:
@@ -280,8 +286,9 @@ class LogSegment:
                 raise CorruptIndex(self.time_index.file.path, "final entry is missing")
             if self.time_index.is_zeroed and self._is_first_timestamp_after(0):
                 raise CorruptIndex(self.time_index.file.path, "contains only zeros")
-        except CorruptIndex as error:
-            logger.warning("rebuilding index path=%s reason=%s", error.path, error.reason)
+        except (CorruptIndex, BadSector) as error:
+            path, reason = describe_index_error(error)
+            logger.warning("rebuilding index path=%s reason=%s", path, reason)
             try:
                 self.rebuild_indexes()
             except OSError:
@@ -308,7 +315,7 @@ class LogSegment:
         """Return whether the first batch is newer than `timestamp` or is corrupt."""
         try:
             return self.first_timestamp() > timestamp
-        except CorruptBatch:
+        except (CorruptBatch, BadSector):
             return True
 
     def activate(self) -> None:
@@ -462,6 +469,8 @@ class LogSegment:
             first_timestamp = self.first_timestamp()
         except DiskBusy:
             return 0  # a later append rolls the segment
+        except BadSector:
+            return LONG_MAX
         return incoming_timestamp - first_timestamp if first_timestamp >= 0 else now_ms - self.created_ms
 
     def retention_timestamp(self) -> int:
@@ -609,7 +618,7 @@ class LogSegment:
                     raise CorruptBatch(f"offset {batch.last_offset} is out of range")
                 next_offset = batch.last_offset + 1
                 builder.add_batch(batch.position, batch.last_offset, batch.max_timestamp)
-        except CorruptBatch as error:
+        except (CorruptBatch, BadSector) as error:
             logger.warning("index rebuild incomplete path=%s reason=%s", self.log.path, error)
             time_index_state = TimeIndexState.INVALID
         self.finish_index_rebuild(builder)

@@ -14,6 +14,7 @@ from struct import Struct
 from typing import NamedTuple
 
 from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.env.sectors import salvage
 from odradek.storage.errors import CorruptIndex, DiskFull
 from odradek.storage.segment.names import CLEANED_SUFFIX, TXN_INDEX_SUFFIX, resolve_index_path
 from odradek.storage.segment.open_files import OpenSegmentHandle
@@ -128,8 +129,8 @@ class TransactionIndex:
         return transactions
 
     def read_bytes(self) -> bytes:
-        """Return the bytes of the file."""
-        return self._read(0, self.size)
+        """Return the bytes of the file, with invalid ones in place of bad sectors."""
+        return salvage(lambda size, start: self._read(start, start + size), self.size, 0, set())
 
     def _read(self, start: int, end: int) -> bytes:
         """Return a range of the index, including the entries that have not been written yet."""

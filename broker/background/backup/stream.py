@@ -36,7 +36,9 @@ from odradek.broker.runtime.timeouts import timeout
 from odradek.storage.checkpoints.checkpoint_file import format_leader_epochs
 from odradek.storage.env.disk import Disk
 from odradek.storage.env.held_files import HeldFiles
+from odradek.storage.env.sectors import BLOCK_BYTES, BadSector
 from odradek.storage.errors import StorageFailure
+from odradek.storage.log.bad_sectors import create_read_failure
 from odradek.storage.log.cut import LogCut
 from odradek.storage.segment.names import DELETE_DIR_SUFFIX, LEADER_EPOCH_CHECKPOINT, LOG_SUFFIX, suffixed_dir_name
 from odradek.storage.segment.retention_limits import get_retention_limits
@@ -46,7 +48,6 @@ T = TypeVar("T")
 
 CUT_TIMEOUT_S = 30.0
 CHECK_INTERVAL_S = 0.1
-BLOCK_BYTES = 4096
 RETAINED_FILES_LOG = TopicPartition("__backup", 0)
 """The retained files are in a directory that is named like this deleted log, so that any startup removes them."""
 
@@ -87,6 +88,8 @@ class BackupStream:
 
     async def read(self) -> AsyncGenerator[bytes, None]:
         """Yield the archive in chunks of about CHUNK_BYTES, or raise BackupError."""
+        unreadable_paths: set[str] = set()
+        read_log = partial(self._read_log, unreadable_paths=unreadable_paths)
         try:
             _raise_trim_threshold()
             cut, writer = await self._wait_for_cut(), archive.ArchiveWriter()
@@ -95,7 +98,7 @@ class BackupStream:
                 logs_by_disk[log.disk].append(log)
             parts: list[tuple[Disk | None, Iterator[bytes]]] = [(None, writer.encode(self._describe(cut)))]
             for disk, logs in logs_by_disk.items():
-                parts.append((disk, writer.encode(chain.from_iterable(map(self._read_log, logs)))))
+                parts.append((disk, writer.encode(chain.from_iterable(map(read_log, logs)))))
             for source_disk, pieces in parts:
                 while chunk := await self._read_chunk(source_disk, pieces):
                     yield chunk
@@ -110,6 +113,8 @@ class BackupStream:
             self.failure = self.failure or str(error) or "the logs were not ready in time"
             raise BackupError(self.failure) from None
         finally:
+            for path in sorted(unreadable_paths):
+                self._source.partitions.handle_storage_failure(create_read_failure(path))
             await self.abort("")
 
     async def abort(self, reason: str) -> None:
@@ -249,7 +254,7 @@ class BackupStream:
         )
         yield archive.create_member(archive.METADATA, snapshot)
 
-    def _read_log(self, cut: LogCut) -> Iterator[Member]:
+    def _read_log(self, cut: LogCut, unreadable_paths: set[str]) -> Iterator[Member]:
         """Yield the files of a log, and release each one after it has been read. Runs in an executor."""
         posix, disk, tp = self._source.posix, cut.disk, cut.tp
         files = self._held_files[disk]
@@ -270,6 +275,8 @@ class BackupStream:
                 try:
                     data = run(partial(file.read_at, size_bytes, position))
                 except OSError as error:
+                    if isinstance(error, BadSector):
+                        unreadable_paths.add(os.path.join(cut.directory.path, name))
                     if error.errno != errno.EIO or not name.endswith(LOG_SUFFIX):
                         raise BackupError(f"cannot read {name} of {tp}: {error.strerror}") from None
                     end, data = position + size_bytes, b""

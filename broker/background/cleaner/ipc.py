@@ -46,6 +46,8 @@ class CleanFailureKind(Enum):
 
     DATA = "data"
     """The log's contents cannot be cleaned; a retry would fail too."""
+    BAD_SECTOR = "bad sector"
+    """A file of the log has an unreadable block."""
     DISK = "disk"
     """The log directory has failed."""
     TRANSIENT = "other"
@@ -57,7 +59,7 @@ class CleanFailure(NamedTuple):
 
     kind: CleanFailureKind
     reason: str
-    details: str  # traceback; empty if the error is UncleanableLog
+    details: str  # traceback; empty if the error is UncleanableLog, and the path for BAD_SECTOR
 
 
 CleanerMessage = CleanRequest | SetRateRequest | ProgressReport | CleanSuccess | CleanFailure

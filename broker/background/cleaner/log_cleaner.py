@@ -43,6 +43,7 @@ from odradek.storage.compaction.task import CleanedGroup, CleaningProgress, Clea
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.errors import CheckPending, StorageError, StorageFailure
+from odradek.storage.log.bad_sectors import create_read_failure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.names import (
     CLEANER_CHECKPOINT,
@@ -548,6 +549,12 @@ class LogCleaner:
             self._partitions.handle_storage_failure(
                 StorageFailure(f"cannot clean {cleaning_pass.tp}: {failure}", cleaning_pass.log.path)
             )
+        elif isinstance(failure, CleaningFailed) and kind is CleanFailureKind.BAD_SECTOR:
+            if any(path == failure.details for path, _ in cleaning_pass.log.damaged_ranges()):
+                self._mark_uncleanable(cleaning_pass.log, str(failure), "")
+            else:  # the check records the damage, or rebuilds the index
+                self._partitions.handle_storage_failure(create_read_failure(failure.details))
+                self._schedule_retry(cleaning_pass.log)
         elif kind is CleanFailureKind.DATA:
             self._mark_uncleanable(cleaning_pass.log, str(failure), getattr(failure, "details", ""))
         else:

@@ -40,6 +40,7 @@ from odradek.broker.runtime.child_process import configure_child
 from odradek.storage.compaction.rewrite import clean_segments
 from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.env.sectors import BadSector
 from odradek.storage.errors import DISK_FAILURE_ERRNOS, UncleanableLog
 
 REPORT_INTERVAL_NS = 500_000_000
@@ -114,6 +115,8 @@ def run_task(clean: Callable[[], Any]) -> CleanSuccess | CleanFailure:
     """Run a task and convert its result or exception into a response."""
     try:
         return CleanSuccess(clean())
+    except BadSector as error:
+        return CleanFailure(CleanFailureKind.BAD_SECTOR, str(error), error.filename)
     except Exception as failure:  # Every error is sent to the broker, which decides how to handle it.
         # UncleanableLog is an expected error, so it needs no traceback.
         details = "" if isinstance(failure, UncleanableLog) else traceback.format_exc()

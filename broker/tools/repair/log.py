@@ -45,6 +45,7 @@ from odradek.storage.producers.state import ProducerStateEntry, ProducerStateMan
 from odradek.storage.segment import names
 from odradek.storage.segment.damage import (
     MAX_EPOCH,
+    MAX_RECORDS_PER_BYTE,
     TORN_BATCH,
     UNUSED_SPACE,
     WINDOW_BYTES,
@@ -59,8 +60,6 @@ from odradek.storage.segment.log_file import BatchView, LogFile
 from odradek.storage.segment.quarantine import QUARANTINE_DIR, list_damaged, unmark_damaged
 from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns
 
-_MAX_RECORDS_PER_BYTE = 16
-"""Overestimates the offsets in a damaged tail. zstd packs about two empty records into a byte."""
 _NO_OPS_PER_BATCH = 1000
 
 
@@ -250,7 +249,7 @@ class LogRepair:
         is_unknown_to_broker = end_offset == self.end_offset and max(self.segments) in self._marked_segments
         if unreadable_bytes > 0 and (is_unknown_to_broker or self._may_hold_unrecorded_offsets(position)):
             is_metadata = self.context.content_type is LogContentType.METADATA  # never compressed
-            count += unreadable_bytes * (1 if is_metadata else _MAX_RECORDS_PER_BYTE)
+            count += unreadable_bytes * (1 if is_metadata else MAX_RECORDS_PER_BYTE)
         return max(end_offset, self.end_offset + count)
 
     def _may_hold_unrecorded_offsets(self, position: int) -> bool:

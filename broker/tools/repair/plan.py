@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os.path
+import os
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -62,7 +62,7 @@ def save_original(fs: FileSystem, path: str) -> None:
     if not fs.exists(path):
         return
     if not fs.exists(os.path.join(os.path.dirname(path), META_PROPERTIES)):
-        quarantine(fs, path)
+        quarantine(fs, path, link=os.link)
         return
     # Kafka does not start if a log directory contains a subdirectory that is not a partition.
     number = 1

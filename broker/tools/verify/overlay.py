@@ -12,6 +12,7 @@ from tempfile import SpooledTemporaryFile
 from typing import NamedTuple
 
 from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace, File, FileSystem
+from odradek.storage.env.sectors import BLOCK_BYTES, BadSector, salvage
 from odradek.storage.segment.quarantine import QUARANTINE_DIR
 
 MAX_MEMORY_BYTES = 4 << 20
@@ -52,7 +53,7 @@ class _OverlayFile:
     def read_at(self, size: int, position: int) -> bytes:
         inode, end = self._inode, min(position + size, self._inode.size)
         source_bytes = min(end, inode.source_bytes) - position
-        data = self._source.read_at(source_bytes, position) if self._source and source_bytes > 0 else b""
+        data = self._read_source(self._source, source_bytes, position) if self._source and source_bytes > 0 else b""
         if not inode.writes:
             return data.ljust(end - position, b"\0")
         buffer = bytearray(data.ljust(end - position, b"\0"))
@@ -61,6 +62,16 @@ class _OverlayFile:
                 written = self._read_spool(len(overlap), spool_position + overlap.start - start)
                 buffer[overlap.start - position : overlap.stop - position] = written
         return bytes(buffer)
+
+    def _read_source(self, source: File, size: int, position: int) -> bytes:
+        """Read the real file. As on a disk, a bad sector disappears when its whole block is overwritten."""
+        bad_blocks: set[int] = set()
+        data, writes = salvage(source.read_at, size, position, bad_blocks), self._inode.writes
+        for block in bad_blocks:
+            end = min(block + BLOCK_BYTES, self._inode.size)
+            if not any(write.position <= block and end <= write.position + write.size for write in writes):
+                raise BadSector(errno.EIO, os.strerror(errno.EIO), self.path)
+        return data
 
     def _read_spool(self, size: int, position: int) -> bytes:
         if self._spool.name is not None:  # it is a file, whose position all forked workers share
@@ -166,7 +177,7 @@ class OverlayFileSystem:
         if not self._is_overlaid(path):
             return self.base.read_file(path)
         with closing(self.open(path)) as file:
-            return file.read_at(file.size(), 0)
+            return salvage(file.read_at, file.size(), 0, set())
 
     def write_file(self, path: str, data: bytes, *, sync: bool = True) -> None:
         """See `FileSystem`."""

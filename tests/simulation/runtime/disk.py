@@ -26,8 +26,10 @@ from typing import Any, NoReturn
 
 from odradek import _platform
 from odradek.broker.network import prefetch
+from odradek.storage.env import posix
 from odradek.storage.env.fs import Buffer, DiskSpace
 from odradek.storage.env.posix import PosixFile, PosixFileSystem
+from odradek.storage.env.sectors import salvage
 from tests.simulation.runtime.kernel import NS_PER_S, Kernel, Process, WaitQueue, build_os_error
 from tests.support.sim.crash_fs import Content, CrashFS, Directory, Entry, Inode
 
@@ -158,10 +160,18 @@ class Disk:
         inode.pending.append((kind, position, data))
         if kind == "write":
             inode.failed_pages = inode.failed_pages.difference(_list_pages(position, len(data)))
+            inode.bad_pages = inode.bad_pages.difference(_list_pages(position, len(data)))
         else:
+            inode.bad_pages = inode.bad_pages.intersection(_list_pages(0, position))
             inode.failed_pages = inode.failed_pages.intersection(_list_pages(0, position))
         inode.mtime_ms = self.now_ms()
         self.set_allocation(inode, (max if kind == "write" else min)(inode.allocated_bytes, position + len(data)))
+
+    def break_sector(self, path: str, position: int) -> None:
+        """Write a file back, and make the page at a position unreadable."""
+        inode = self.files.find(path)
+        inode.sync()
+        inode.bad_pages |= {position // PAGE_BYTES}
 
     def list_files(self) -> Iterator[tuple[str, Inode]]:
         return _walk(self.path, self.files.find(self.path))
@@ -276,6 +286,11 @@ class SimulatedFile(PosixFile):
     def _write(self, data: bytes, position: int) -> None:
         disk = self._disk
         disk.begin_change("write", self.path)
+        if any(
+            edge % PAGE_BYTES and edge // PAGE_BYTES in self._inode.bad_pages
+            for edge in (position, position + len(data))
+        ):
+            disk.raise_io_error()  # the kernel must first read a page that is written in part
         if fitting := data[: max(self._inode.allocated_bytes + disk.free_bytes - position, 0)]:
             os.pwrite(self.fd, fitting, position)
             start, dirty, pages = position, fitting, _list_pages(position, len(fitting))
@@ -387,7 +402,10 @@ class SimulatedFileSystem(PosixFileSystem):
         return None
 
     def read_file(self, path: str) -> bytes:
-        self._get_disk(path).begin_read(self._find(path))
+        self._get_disk(path).begin_read(inode := self._find(path))
+        if isinstance(inode, Inode) and inode.bad_pages:
+            with closing(self.open(path, writable=False)) as file:
+                return salvage(file.read_at, file.size(), 0, set())
         return super().read_file(path)
 
     def write_file(self, path: str, data: bytes, *, sync: bool = True) -> None:
@@ -489,13 +507,23 @@ class _FileLock:
 
 
 def replace_page_cache_calls() -> None:
-    """Redirect the two calls that take only a descriptor, and whose outcome would depend on the host's page cache."""
+    """Redirect the calls that take only a descriptor, and whose outcome would depend on the host's disk."""
+
+    def check_sectors(fd: int, position: int, size: int) -> None:
+        if fd in _descriptors and not _descriptors[fd][1].bad_pages.isdisjoint(_list_pages(position, size)):
+            raise build_os_error(errno.EIO)
+
+    def pread(fd: int, size: int, position: int) -> bytes:
+        data = os.pread(fd, size, position)
+        if data:
+            check_sectors(fd, position, len(data))
+        return data
 
     def read_nowait(fd: int, buffer: bytearray, position: int) -> int:
         if fd not in _descriptors:
             raise build_os_error(errno.EBADF)
         disk, inode, _ = _descriptors[fd]
-        if not disk.is_cached(inode):
+        if not disk.is_cached(inode) or inode.bad_pages:
             raise BlockingIOError
         return _platform.preadv(fd, (memoryview(buffer),), position)
 
@@ -504,5 +532,6 @@ def replace_page_cache_calls() -> None:
             raise build_os_error(errno.EBADF)
         disk, inode, _ = _descriptors[fd]
         disk.begin_read(inode)
+        check_sectors(fd, position, size)
 
-    _platform._read_nowait, prefetch.load = read_nowait, load
+    _platform._read_nowait, prefetch.load, posix.pread = read_nowait, load, pread

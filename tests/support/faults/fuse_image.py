@@ -1,9 +1,11 @@
 """A FUSE server for one file, a disk image, that asks another process before each write whether to fail it.
 
+Reads fail at the blocks that are marked in a shared file, with one byte per block, until they are overwritten.
+
 It is a process of its own, because a process cannot exit while it waits for I/O that only it can complete. It exits
 when the file is unmounted and closed. The message layouts are those of <linux/fuse.h>.
 
-Usage: python fuse_image.py <descriptor of /dev/fuse> <descriptor of the image> <descriptor of the control socket>
+Usage: python fuse_image.py <descriptors of /dev/fuse, the image, the bad block marks and the control socket>
 """
 
 import errno
@@ -15,6 +17,7 @@ import time
 from contextlib import suppress
 from struct import Struct, pack
 
+BLOCK_BYTES = 4096
 QUERY = Struct("QQQd")  # request ID, position in the image, size, monotonic time
 REPLY = Struct("Q?")  # request ID, whether the write fails
 REPLY_TIMEOUT_S = 2
@@ -37,7 +40,7 @@ def _should_fail(control: socket.socket, request_id: int, position: int, size: i
     return False
 
 
-def _handle(image: int, control: socket.socket, opcode: int, request_id: int, body: bytes) -> bytes:
+def _handle(image: int, marks: int, control: socket.socket, opcode: int, request_id: int, body: bytes) -> bytes:
     if opcode == _INIT:
         return pack("4I4xIIH34x", 7, 31, 0, _BIG_WRITES | _MAX_PAGES, _MAX_WRITE_BYTES, 1, _MAX_WRITE_BYTES // 4096)
     if opcode == _GETATTR:
@@ -47,16 +50,21 @@ def _handle(image: int, control: socket.socket, opcode: int, request_id: int, bo
     if opcode not in (_READ, _WRITE):
         raise OSError(errno.ENOSYS, "not implemented")
     position, size = _TRANSFER.unpack_from(body)
+    first_block = position // BLOCK_BYTES
+    block_count = (position + size - 1) // BLOCK_BYTES + 1 - first_block
     if opcode == _READ:
+        if any(os.pread(marks, block_count, first_block)):
+            raise OSError(errno.EIO, "bad sector")
         return os.pread(image, size, position)
     # Truncating an index writes its last page again. A failure of that write alone would lose nothing.
     is_change = os.pread(image, size, position) != body[_TRANSFER.size :]
     if is_change and _should_fail(control, request_id, position, size):
         raise OSError(errno.EIO, "injected")
+    os.pwrite(marks, bytes(block_count), first_block)
     return pack("I4x", os.pwrite(image, body[_TRANSFER.size :], position))
 
 
-def serve(fuse: int, image: int, control_fd: int) -> None:
+def serve(fuse: int, image: int, marks: int, control_fd: int) -> None:
     """Handle requests until the kernel closes the connection."""
     control = socket.socket(fileno=control_fd)
     control.settimeout(REPLY_TIMEOUT_S)
@@ -72,7 +80,8 @@ def serve(fuse: int, image: int, control_fd: int) -> None:
         if opcode in (_FORGET, _INTERRUPT):  # these have no response
             continue
         try:
-            code, body = 0, _handle(image, control, opcode, request_id, bytes(buffer[_REQUEST_HEADER.size : size]))
+            request = bytes(buffer[_REQUEST_HEADER.size : size])
+            code, body = 0, _handle(image, marks, control, opcode, request_id, request)
         except OSError as error:
             code, body = -(error.errno or errno.EIO), b""
         with suppress(FileNotFoundError):  # the request was cancelled

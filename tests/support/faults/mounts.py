@@ -15,7 +15,8 @@ Each is an ext4 or XFS file system on a loop device backed by a memfd, so the er
 
 Btrfs is supported only for `count_written_bytes`.
 
-A `FlakyDisk` fails the writes of selected files for a while, and then works again without a remount.
+A `FlakyDisk` fails the writes of selected files for a while, and then works again without a remount. It can
+also have bad sectors.
 """
 
 from __future__ import annotations
@@ -243,7 +244,19 @@ class FlakyDisk(LoopDisk):
         self._pattern: str | None = None
         self._on_failure: Callable[[], None] = lambda: None
         self._failed_writes: list[_Extent] = []
+        self._bad_block_marks = _create_memfd(0)
         super().__init__(path, size_bytes=1024 * MIB, inodes=16384, fs_type=fs_type)
+
+    def close(self) -> None:
+        super().close()
+        os.close(self._bad_block_marks)
+
+    def break_sector(self, path: Path, position: int) -> None:
+        """Fail the reads of the block at a position of a file, until it is overwritten or `heal` is called."""
+        self.drop_cached(path)
+        [extent] = [each for each in _list_extents(path, []) if 0 <= position - each.position < each.size]
+        os.pwrite(self._bad_block_marks, b"\1", (extent.device_position + position - extent.position) // BLOCK_BYTES)
+        self.drop_cached(path)
 
     def _mount(self) -> None:
         control, server_control = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -251,7 +264,7 @@ class FlakyDisk(LoopDisk):
             options = f"fd={fuse},rootmode={stat.S_IFREG:o},user_id=0,group_id=0"
             _call_libc("mount", b"image", image.name.encode(), b"fuse", ctypes.c_ulong(0), options.encode())
             try:
-                fds = (fuse, self._image, server_control.fileno())
+                fds = (fuse, self._image, self._bad_block_marks, server_control.fileno())
                 command = [sys.executable, "-I", fuse_image.__file__, *map(str, fds)]
                 server = subprocess.Popen(command, pass_fds=fds, start_new_session=True)
                 threading.Thread(target=self._reply_to_queries, args=(control, server), daemon=True).start()
@@ -296,7 +309,8 @@ class FlakyDisk(LoopDisk):
         self._on_failure, self._pattern = on_failure, pattern
 
     def heal(self) -> None:
-        """Undo `fail_writes`. The page cache keeps the data that was not written, and regards it as clean."""
+        """Undo `fail_writes` and `break_sector`. The page cache keeps unwritten data, and regards it as clean."""
+        os.ftruncate(self._bad_block_marks, 0)
         self._pattern = None
 
     def write_back_failing_files(self) -> None:

@@ -66,6 +66,7 @@ class Inode:
     reference_count: int = 1  # its name and its open descriptors
     is_cached: bool = True
     failed_pages: frozenset[int] = frozenset()  # clean in the page cache, although they have not reached the disk
+    bad_pages: frozenset[int] = frozenset()  # unreadable until they are overwritten
     error_count: int = 0  # of failed writebacks
     is_error_unseen: bool = False
 
