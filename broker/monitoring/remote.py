@@ -93,7 +93,7 @@ class RemoteTierMonitor:
         if stats.damaged_segments:
             (partition, base_offset), reason = next(iter(stats.damaged_segments.items()))
             summary = f"Missing or corrupt remote segments ({len(stats.damaged_segments):,})"
-            detail = f"{partition} at offset {base_offset}: {reason}; put the object back, or skip the segment"
+            detail = f"{partition} at offset {base_offset}: {reason}; put the object back, or accept the loss"
             problems.append(RemoteProblem(summary, detail))
         if stats.copy_errors:
             partition, reason = next(iter(stats.copy_errors.items()))

@@ -35,7 +35,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Partition {{ $labels.topic }}-{{ $labels.partition }} on {{ $labels.instance }} is damaged"
-          description: "Stored records are unreadable: {{ $labels.detail }}."
+          description: "Consumers stop at the damage until the loss is accepted: {{ $labels.detail }}."
           runbook: docs/how-to/alerts.md#odradeklogdamaged
       - alert: OdradekDiskStalled
         expr: odradek_log_dir_stalled{job="odradek"} > 0
@@ -158,7 +158,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} remote segments of {{ $labels.instance }} are missing or corrupt"
-          description: "Consumers get an error at these segments and cannot read past them."
+          description: "Consumers get an error at these segments until the loss is accepted."
           runbook: docs/how-to/alerts.md#odradekremotesegmentdamaged
 
   # These fire within 30 s: a broker reports after at most 12 s, and is scraped every 15 s.

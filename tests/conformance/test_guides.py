@@ -201,7 +201,7 @@ def test_move(terminal: Terminal, tmp_path: Path):
 
 
 def test_verify_and_repair(terminal: Terminal, tmp_path: Path):
-    verify, dump, dry_run, *_ = code_blocks("how-to/recover-from-corruption")
+    accept, verify, dump, dry_run, *_ = code_blocks("how-to/recover-from-corruption")
     terminal.install_and_log_in()
     with terminal.serving(SERVE):
         terminal.run(PRODUCE_ORDERS)
@@ -211,6 +211,11 @@ def test_verify_and_repair(terminal: Terminal, tmp_path: Path):
         segment.write(b"damage")
     assert "[batch-crc]" in terminal.run(verify, status=1)
     assert "offsets 0-0: wrong CRC" in terminal.run(dry_run, status=1)
+    with terminal.serving(SERVE):
+        consume = "odradek consume orders --partition 0 --from-beginning --max-messages 1"
+        assert "cannot be read at offset 0" in terminal.run(consume, status=1)
+        assert (accept := accept.replace("100-199", "0-0")) in terminal.run("odradek status", status=2)
+        assert terminal.run(accept, consume).endswith("2\n")
     terminal.run(f"{dry_run.strip()} --execute", verify)
 
 
@@ -243,8 +248,13 @@ def test_tiered_storage_and_restore(terminal: Terminal, tmp_path: Path):
     with terminal.serving(start_open):
         terminal.run("unset ODRADEK_COMMAND_CONFIG", create_users)
     with terminal.serving(SERVE):
-        terminal.follow(page, "Skip a lost remote segment")
-        assert int(terminal.run("odradek consume events --group billing --max-messages 1")) == 4
+        min(tmp_path.glob("**/events-*/0/00000000000000000000-*.log")).unlink()
+        consume = "odradek consume events --from-beginning --max-messages 1"
+        assert "cannot be read at offset 0" in terminal.run(consume, status=1)
+        last_offset = int(re.findall(r"accepted=\[0:0-(\d+)\]", terminal.run("odradek status", status=2))[0])
+        [accept, *_] = code_blocks(page, heading="Skip a lost remote segment")
+        terminal.run(accept.replace("0:0-2", f"0:0-{last_offset}"))
+        assert int(terminal.run(consume)) == last_offset + 2
         terminal.follow(page, "Disable tiered storage")
 
 

@@ -19,7 +19,14 @@ from tests.support.clients.offsets import commit, fetch_committed
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
 from tests.support.faults.corruption import batch_positions, flip_bits, patch_batch
-from tests.support.faults.disk import checkpointed_offset, fetch_record_values, newest_file, partition_dir, start
+from tests.support.faults.disk import (
+    accept_loss,
+    checkpointed_offset,
+    fetch_record_values,
+    newest_file,
+    partition_dir,
+    start,
+)
 from tests.support.faults.injected_disk import InjectedDisk
 from tests.support.formats import batches
 
@@ -27,6 +34,7 @@ pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka does not repor
 
 OFFSETS = "__consumer_offsets"
 RECOVERY_POINTS = "recovery-point-offset-checkpoint"
+CORRUPT_MESSAGE = 2
 KAFKA_STORAGE_ERROR = 56
 LEADER_NOT_AVAILABLE = 5
 PREFERRED_LEADER_NOT_AVAILABLE = 80
@@ -86,6 +94,8 @@ def test_flipped_bit_costs_one_batch(broker, shutdown):
     path, positions = active_segment(broker, "t")
     content = flip_bits(path, positions[101] - 50).read_bytes()
     with start(broker, "t") as client:
+        assert client.fetch("t", 100).error_code == CORRUPT_MESSAGE
+        accept_loss(broker, "t")
         assert fetch_record_values(client, "t") == values[:100] + values[101:]
         assert client.end_offset("t") == 1000
         client.append("t", batches.from_values("next"))
@@ -181,6 +191,7 @@ def test_damage_affects_only_its_partition(broker):
         output = subprocess.check_output([*command, "--unavailable-partitions"], text=True)
         assert "no-end" in output and "sealed" not in output
         assert_reported(broker, "sealed", "offsets=0-0")
+        accept_loss(broker, "sealed")
         assert fetch_record_values(client, "sealed") == [b"b"]
         assert (fetch_record_values(client, "wrong-id"), path.read_text()) == ([b"a", b"b"], text)
         client.request("delete_topics", 4, topic_names=["no-end"], timeout_ms=10_000)

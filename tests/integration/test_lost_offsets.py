@@ -66,6 +66,9 @@ def test_acceptance_survives_a_restart_and_covers_no_later_damage(broker: Broker
         assert [client.fetch("t", offset).error_code for offset in range(5)] == [0, 0, LOST, LOST, 0]
         result = cli.run_unchecked("consume", "t", "--partition=0", "--from-beginning", bootstrap=broker.bootstrap)
         assert (result.code, result.out.split()) == (1, ["0", "1"]) and "t-0 cannot be read at offset 2" in result.err
+        for start_at in ("newest", "oldest"):
+            page = broker.http_get(f"/topics/t/records?partition=0&start={start_at}")
+            assert "Offsets 2 to 3 cannot be read" in page
         problem = accept_loss(broker, "t")
         assert "t-0" in problem and "2-3" in problem and problem.endswith(": behind, waiting.")
         assert b"".join(fetch_record_values(client, "t")) == b"01456789"

@@ -12,11 +12,19 @@ from confluent_kafka import Consumer, KafkaError, TopicPartition
 
 from odradek.protocol.messages.alter_mirror import MirrorOperation
 from tests.support.brokers.mirrors import MirrorAdmin
-from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients import cli
 from tests.support.clients.raw_client import eventually
 from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
 from tests.support.faults.corruption import batch_positions, flip_bits
-from tests.support.faults.disk import fetch_record_values, newest_file, partition_dir, start, wait_until_cleaned
+from tests.support.faults.disk import (
+    accept_loss,
+    fetch_record_values,
+    newest_file,
+    partition_dir,
+    start,
+    wait_until_cleaned,
+)
 from tests.support.formats import batches
 from tests.support.harnesses.clocks import now_ms
 
@@ -67,6 +75,9 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
                 damage_batches(broker, topic, 1, 2)
         with start(broker, *TAILS) as client:
             eventually(lambda: not batches.parse_records(client.fetch("compacted", 1).records))
+            for topic in TAILS:
+                if topic.startswith("damaged"):
+                    accept_loss(broker, topic)
         yield broker
 
 
@@ -88,11 +99,13 @@ def test_librdkafka_reports_the_end_of_a_damaged_partition(broker: BrokerProcess
 
 
 @pytest.mark.parametrize("is_copied_first", [False, True])
-def test_mirror_of_a_damaged_partition_is_promoted(
-    broker_factory: BrokerFactory, tmp_path_factory: pytest.TempPathFactory, is_copied_first: bool
+def test_mirror_of_a_damaged_partition_is_promoted_once_the_loss_is_accepted(
+    tmp_path_factory: pytest.TempPathFactory, is_copied_first: bool
 ) -> None:
-    destination = broker_factory()
-    with closing(BrokerProcess(tmp_path_factory.mktemp("source"), {"log.retention.ms": "-1"})) as source:
+    destination = BrokerProcess(tmp_path_factory.mktemp("destination"))
+    source = BrokerProcess(tmp_path_factory.mktemp("source"), {"log.retention.ms": "-1"})
+    with closing(destination), closing(source):
+        destination.start()
         with start(source) as client:
             client.create_topic("t", retention_ms="-1")
         mirror = MirrorAdmin(destination.bootstrap, "m").create(source.bootstrap, "t", {"mirror.groups.include": ""})
@@ -110,8 +123,13 @@ def test_mirror_of_a_damaged_partition_is_promoted(
         damage_batches(source, "t", 1)
         start(source, "t").close()
         mirror.alter(MirrorOperation.RESUME)
+        assert mirror.wait_for("t", state="FAILED").end_offset == (3 if is_copied_first else 1)
+        accept_loss(source, "t")
+        mirror.alter(MirrorOperation.RESUME)
         mirror.wait_until_copied("t", 3)
         mirror.alter(MirrorOperation.PROMOTE)
         mirror.wait_for("t", state="STOPPED")
-    with destination.connect() as client:
-        assert fetch_record_values(client, "t") == ([b"a", b"b", b"c"] if is_copied_first else [b"a"])
+        with destination.connect() as client:
+            assert fetch_record_values(client, "t") == ([b"a", b"b", b"c"] if is_copied_first else [b"a"])
+        assert "lost.offsets" not in cli.run("configs", "describe", "--topic=t", bootstrap=destination.bootstrap)
+    assert all("mirror diverged" in line for line in destination.logged_errors())

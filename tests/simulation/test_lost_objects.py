@@ -23,13 +23,14 @@ from odradek.broker.tools.cluster.session import MigrationError, connect
 from odradek.broker.tools.cluster.verifier import ClusterVerifier, select_partitions
 from odradek.broker.tools.repair.plan import Change
 from odradek.config.loader import load_config
+from odradek.protocol.errors import ErrorCode
 from odradek.storage.errors import RemoteStorageError
 from tests.simulation.client import COORDINATOR_ERRORS, GROUP, LEADER_ERRORS, Client, check_error
 from tests.simulation.runner import Result
 from tests.simulation.runtime.store import STORE_HOST, StoreBackend
 from tests.simulation.simulation import CLIENTS_HOST, Simulation
 from tests.simulation.workloads.producer import Producer
-from tests.simulation.workloads.records import read_log
+from tests.simulation.workloads.records import fetch, read_log
 from tests.simulation.workloads.transactional_producer import TransactionalId, TransactionalProducer
 from tests.support.formats.batches import Record
 
@@ -136,6 +137,25 @@ def test_lost_wal_objects_cost_only_their_records(simulate: Callable[..., Result
         await simulation.start_nodes()
         assert await operator.read() == await operator.read(1) == "a b"
         assert await operator.send("c") == 4
+
+    simulate(scenario)
+
+
+def test_consumers_stop_at_a_lost_pack_until_the_loss_is_accepted(simulate: Callable[..., Result]) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        operator = await Operator(simulation).start()
+        for value in ("a", "lost", "b", "lost"):
+            await operator.send(value)
+            await operator.offload()
+        await operator.restart()
+        operator.lose("lost")
+        for offset, accepted in ((1, "0:1-1"), (3, "0:1-1,0:3-3")):
+            attempt = partial(fetch, operator.client, ("t", 0), offset, is_committed=True, max_wait_ms=500)
+            fetched = await operator.client.retry(partial(attempt, expected=[ErrorCode.CORRUPT_MESSAGE]))
+            assert fetched.row.error_code == ErrorCode.CORRUPT_MESSAGE
+            await operator.client.set_configs({"lost.offsets.accepted": accepted}, topic="t")
+            await asyncio.sleep(1)
+        assert await operator.read() == "a b"
 
     simulate(scenario)
 

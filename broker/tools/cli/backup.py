@@ -161,7 +161,7 @@ def _restore(options: argparse.Namespace) -> None:
             signal.signal(signal.SIGTERM, previous_handler)
     lines = [f"restored a {_summarize(reader)}", *_list_caveats(reader)]
     if reader.damage:
-        lines.append(f"warning: {describe_damage(reader)} Consumers skip them. {REPAIR_ADVICE}")
+        lines.append(f"warning: {describe_damage(reader)} Consumers stop at them. {REPAIR_ADVICE}")
     if restore.aborted_ids:
         lines.append(f"aborted the open transactions of {format_names(restore.aborted_ids, MAX_LISTED_NAMES)}")
     if expiring := [f"{topic} ({count:,} offsets)" for topic, count in sorted(restore.expiring_offsets.items())]:

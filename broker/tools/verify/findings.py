@@ -29,7 +29,7 @@ class StartupAction(Enum):
     REMOVE = "removed"
     REBUILD = "rebuilt from the log"
     RESTORE = "the batch is restored in place"
-    KEEP = "kept, reported as damage and skipped by reads; run `odradek repair`"
+    KEEP = "kept and reported as damage, at which consumers stop; run `odradek repair`"
     IGNORE = "the broker starts despite it"
     MARK_STRAY = "the log is renamed to `-stray` and no longer used"
     ABANDON_MOVE = "the copy is not loaded, and its move is abandoned if the current log is intact"
@@ -56,7 +56,7 @@ DEFAULT_EFFECTS: dict[str, str] = {
     "producer-epoch": f"{_NOT_CHECKED}; the log contains writes from a fenced producer",
     "unused-space": "kept; reads skip the zeros after a background check",
     # Segments.
-    "segment-gap": "not reported; the records are lost",
+    "segment-gap": "the records are lost; consumers stop here unless the log is compacted or has no journal",
     "segment-overlap": "kept; lookups return either of two batches with the same offset",
     # Indexes.
     **dict.fromkeys(("index-size", "index-order", "index-position", "index-offset", "index-missing"), _REBUILT_LATER),

@@ -404,6 +404,7 @@ def test_storage_and_certificate_problems_appear_and_clear(open_page: Callable[.
         )
         wait_for_problems(
             page,
+            "Consumers of damaged-0 stop at the lost offsets 1-1...lost.offsets.accepted=[0:1-1]",
             "The log of damaged-0 is damaged...odradek repair",
             "lost-0 is damaged and offline: the partition directory is missing",
             "has 2% free space",

@@ -28,6 +28,7 @@ from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.clients.stock import PYTHON_CLIENTS
 from tests.support.clients.tls import connect_tls, store_properties
 from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
+from tests.support.faults.disk import accept_loss
 from tests.support.faults.proxies import Fault, HttpProxy
 from tests.support.formats import batches
 from tests.support.runner.ports import free_port
@@ -93,28 +94,27 @@ def test_read_committed_skips_a_transaction_that_is_aborted_in_a_later_segment(
 
 
 @pytest.mark.sampled(one_in=2)
-def test_a_consumer_seeks_by_time_and_waits_at_a_missing_object(
+def test_a_consumer_seeks_by_time(
     broker: BrokerProcess, client: RawClient, start_consumer: ConsumerFactory, unique: str
 ) -> None:
-    def count_failed_fetches() -> float:
-        labels = frozenset({("topic", unique)})
-        return scrape(broker).get("kafka_server_brokertopicmetrics_failedfetchrequests_total", {}).get(labels, 0)
-
     create_timed_topic(broker, client, unique)
-    path = remote_objects(broker, unique, "0/*.log")[1]
-    content = path.read_bytes()
-    path.unlink()
     consumer = start_consumer(broker.bootstrap, ConsumerSpec(unique, 1, start=START_MS + 1))
     try:
-        eventually(lambda: consumer.received and count_failed_fetches() >= 3, what="retries")
-        assert client.fetch_across_tiers(unique, 2).error_code == ErrorCode.KAFKA_STORAGE_ERROR
-        assert [record.offset for record in consumer.received] == [1]
-        path.with_suffix(".new").write_bytes(content)
-        path.with_suffix(".new").rename(path)
-        eventually(lambda: len(consumer.received) >= 6, what="the remaining records")
+        eventually(lambda: len(consumer.received) >= 6, what="the records")
     finally:
         consumer.stop()
     assert [record.offset for record in consumer.received] == [1, 2, 3, 4, 5, 6]
+
+
+def test_a_missing_object_stops_consumers_until_its_loss_is_accepted(
+    broker: BrokerProcess, client: RawClient, unique: str
+) -> None:
+    create_timed_topic(broker, client, unique)
+    remote_objects(broker, unique, "0/*.log")[1].unlink()
+    assert client.fetch_across_tiers(unique, 2).error_code == ErrorCode.CORRUPT_MESSAGE
+    assert scrape(broker)["kafka_server_brokertopicmetrics_failedfetchrequests_total"][frozenset({("topic", unique)})]
+    assert " 2-3." in accept_loss(broker, unique)
+    assert [record.offset for record in batches.parse_records(client.fetch_all(unique))] == [0, 1, 4, 5, 6]
 
 
 def test_lag_in_seconds_uses_the_remote_timestamp(broker: BrokerProcess, client: RawClient, unique: str) -> None:

@@ -36,15 +36,21 @@ class FakeTopic:
         self.segment_batches = segment_batches
         self.log_start = self.local_start = self.download_fetches = self.fetch_count = 0
         self.errors: dict[int, ErrorCode] = {}
+        self.lost = range(0)
         self.lock = asyncio.Lock()
         self.schemas: Any = None
 
     async def fetch(self, partition: int, offset: int, max_bytes: int) -> PartitionData:
         self.fetch_count += 1
         error = ErrorCode.OFFSET_OUT_OF_RANGE if offset < self.log_start else self.errors.get(partition, 0)
+        if offset in self.lost:
+            code, lost = ErrorCode.CORRUPT_MESSAGE, self.lost
+            return PartitionData(error_code=code, log_start_offset=lost.start, high_watermark=lost.stop)
         data = b""
         for index, batch in enumerate(self.logs[partition]):
             encoded = self.encoded[partition][index]
+            if offset < self.lost.start <= batch.base_offset:
+                break
             if data and (len(data) + len(encoded) > max_bytes or index % self.segment_batches == 0):
                 break
             data += encoded if batch.last_offset >= offset else b""
@@ -210,6 +216,15 @@ async def test_text_is_found_across_the_chunks_of_a_batch() -> None:
 async def test_unreadable_batch_is_reported_and_skipped(damaged: bytes, start: str) -> None:
     rows = await FakeTopic([single(0), damaged, single(2)]).read(start=start, key="k")
     assert sorted((row.offset, bool(row.error)) for row in rows) == [(0, False), (1, True), (2, False)]
+
+
+@pytest.mark.parametrize("start", ["", "oldest"])
+@pytest.mark.parametrize("lost", [range(30), range(40, 41), range(10, 90), range(70, 100)], ids=str)
+async def test_lost_offsets_are_one_row_between_the_intact_records(lost: range, start: str) -> None:
+    topic = FakeTopic([single(offset) for offset in range(100) if offset not in lost])
+    topic.lost, topic.ends = lost, [100]
+    rows = sorted((row.offset, bool(row.error)) for row in await topic.read(start=start))
+    assert rows == [(offset, offset in lost) for offset in range(100) if offset not in lost[1:]]
 
 
 async def test_slow_batch_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
