@@ -36,6 +36,7 @@ from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.disk import MAX_EMERGENCY_BYTES, Disk, PastStall
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.env.io_queue import MAX_QUEUED_BYTES
+from odradek.storage.env.mounts import is_memory_file_system
 from odradek.storage.errors import StorageFailure
 from odradek.storage.journal.files import get_max_file_bytes
 
@@ -189,6 +190,11 @@ class LogDirMonitor:
         return {
             log_dir: self._disk_space[log_dir] for log_dir in self._logs.online_dirs() if log_dir in self._disk_space
         }
+
+    @property
+    def volatile_paths(self) -> tuple[str, ...]:
+        """The log and metadata directories that are stored in memory."""
+        return tuple(each.path for each, space in self._disk_space.items() if is_memory_file_system(space.device_id))
 
     def spare_bytes(self, log_dir: LogDir) -> int:
         """Return the free space beyond twice the reserve, which a cache may use. Blocks; may run in any thread.

@@ -309,6 +309,10 @@ class _Report:
     def _check_durability(self) -> Result:
         if self._info["is_clustered"]:
             return self._check_database_durability()
+        if paths := self._info.get("volatile_dirs"):
+            listed = format_names(sorted(paths), MAX_LISTED_NAMES)
+            detail = f"Records do not survive a power failure or a reboot: the file system of {listed} is in memory."
+            return Level.WARNING, detail, "Move log.dirs and metadata.log.dir from tmpfs or ramfs to a disk."
         if self._config["odradek.log.flush.on.append"] == "true":
             return Level.OK, "Every acknowledged write survives a power failure."
         if self._config["odradek.log.journal.enable"] != "true":

@@ -95,6 +95,8 @@ class BrokerInfo(NamedTuple):
     backup_failure: str = ""
     max_backup_log_bytes: int = 0
     """The total size of the logs up to which backups fit, or 0 if it is unknown."""
+    volatile_dirs: tuple[str, ...] = ()
+    """The directories of a single node that are on tmpfs or ramfs. Empty if the user may not describe the cluster."""
 
 
 class BrokerHealth(NamedTuple):

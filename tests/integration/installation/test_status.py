@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import tempfile
 import time
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -196,6 +197,18 @@ def test_advice_and_disk_line_fit_the_broker(tmp_path: Path, request: pytest.Fix
     checks = {each["name"]: each for each in report["checks"]}
     assert "PURE=1" in checks["compiled"]["nextStep"]
     assert checks["disk"]["level"] == "error" and checks["disk"]["detail"].count(" free") == 1
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("key", ["log.dirs", "metadata.log.dir"])
+def test_a_directory_in_memory_is_not_durable(broker_factory: BrokerFactory, key: str) -> None:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        broker = broker_factory({key: directory})
+        url = f"http://127.0.0.1:{broker.http_port}"
+        report = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)
+        broker.stop()
+    [check] = [each for each in report["checks"] if each["name"] == "durable"]
+    assert check["level"] == "warning" and directory in check["detail"]
 
 
 def test_other_files_that_fill_the_disk_get_one_forecast(broker_factory: BrokerFactory, tmp_path: Path) -> None:

@@ -173,7 +173,7 @@ class StatusHarness:
                 Any, SimpleNamespace(active_moves=lambda: self.moves, monotonic_ns=lambda: 0, completed_count=2)
             ),
             log_manager=self.host.logs,
-            log_dir_monitor=cast(Any, SimpleNamespace(disk_space=self.spaces)),
+            log_dir_monitor=cast(Any, SimpleNamespace(disk_space=self.spaces, volatile_paths=())),
             client_metrics=unused,
             client_quotas=cast(Any, SimpleNamespace(managers=())),
             connection_quotas=unused,

@@ -126,7 +126,9 @@ class MetricsHarness:
             cleaner=self.cleaner,
             log_dir_moves=cast(Any, _FakeLogDirMoves()),
             log_manager=host.logs,
-            log_dir_monitor=cast(Any, SimpleNamespace(disk_space={host.logs.dirs[0]: DiskSpace(900, 400)})),
+            log_dir_monitor=cast(
+                Any, SimpleNamespace(disk_space={host.logs.dirs[0]: DiskSpace(900, 400)}, volatile_paths=())
+            ),
             client_metrics=self.client_metrics,
             fsync_stats=fsync_stats,
             audit=AuditLog(lambda: 0),

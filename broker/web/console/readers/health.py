@@ -68,7 +68,10 @@ def read_broker_summary(components: MonitoredComponents, user: HttpUser) -> Brok
     elif (backups := components.backup_state) is not None:
         failure = backups.failure if visibility is Visibility.EVERYTHING else ""  # it can name any topic
         info = info._replace(
-            last_backup_ms=backups.last_backup_ms, backup_failure=failure, max_backup_log_bytes=backups.max_log_bytes
+            last_backup_ms=backups.last_backup_ms,
+            backup_failure=failure,
+            max_backup_log_bytes=backups.max_log_bytes,
+            volatile_dirs=components.log_dir_monitor.volatile_paths,
         )
     issues = [issue for finding in check_broker(components) if (issue := finding.to_issue(user, visibility))]
     diagnosed_user, diagnosed = DIAGNOSED_ISSUES.get((user, ()))
