@@ -252,6 +252,14 @@ def test_offsets_as_spreadsheets_save_them(text: str, tmp_path: Path):
     assert plan_from_file(path, "g") == [("g", 0, 3), ("g", 1, 4)]
 
 
+def test_line_with_a_mistyped_group_is_reported(tmp_path: Path):
+    command = f"groups reset-offsets billing --from-file {(path := tmp_path / 'offsets.csv')} --dry-run"
+    path.write_text("billing,orders,0,3\nbilling ,orders,1,4\n")
+    assert "line 2: the group 'billing '" in run(command, status=1).err
+    path.write_text("billing,orders,0,3\nBilling,orders,1,4\n")
+    assert "Billing" in run(command).err
+
+
 @pytest.mark.parametrize(
     ("data", "cause"),
     [

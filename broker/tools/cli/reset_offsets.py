@@ -21,7 +21,7 @@ from odradek.broker.client.offset_reset import INACTIVE_STATES, OffsetReset
 from odradek.broker.client.offsets import list_offsets, require_offsets
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, has_option, option_name
-from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines
+from odradek.broker.tools.cli.output import Column, format_names, format_table, print_json, print_lines, print_warning
 from odradek.broker.tools.cli.units import parse_short_duration_ms
 from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_ms
 from odradek.protocol.errors import ErrorCode
@@ -100,6 +100,8 @@ class OffsetResetPlanner:
         self._client = client
         self._options = options
         self._file_plans = read_reset_plans(options.from_file, options.group) if options.from_file is not None else {}
+        if options.group and (others := sorted(self._file_plans.keys() - set(options.group))):
+            print_warning(f"ignoring the offsets of groups that were not selected: {format_names(others, 5)}")
 
     def plan(
         self, group_id: str, fetch_offsets: Callable[[ClusterClient, str], Mapping[TopicPartition, int | None]]
@@ -253,7 +255,10 @@ def _parse_row(row: list[str], column_counts: tuple[int, ...], group_ids: list[s
     for name, cell in (("partition", partition), ("offset", offset)):
         if not re.fullmatch("-?[0-9]{1,19}", cell):
             raise ValueError(f"the {name} {cell[:80]!r} is not a whole number")
-    return row[0] if len(row) == 4 else group_ids[0], TopicPartition(topic, int(partition)), int(offset)
+    group_id = row[0] if len(row) == 4 else group_ids[0]
+    if group_id not in group_ids and group_id.strip() in group_ids:  # the line would be ignored
+        raise ValueError(f"the group {group_id[:80]!r} has extra whitespace")
+    return group_id, TopicPartition(topic, int(partition)), int(offset)
 
 
 def show_resets(plans: ResetPlans, options: Namespace) -> None:
