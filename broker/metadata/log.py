@@ -69,6 +69,7 @@ from odradek.protocol.uuids import ZERO_UUID, format_uuid
 from odradek.storage.checkpoints.checkpoint_file import read_bounded
 from odradek.storage.env.clock import Clock, monotonic_ms
 from odradek.storage.env.fs import FileSystem
+from odradek.storage.env.sectors import salvage
 from odradek.storage.errors import CorruptCheckpoint, StorageFailure
 from odradek.storage.log.deletion_queue import unlink_files
 from odradek.storage.log.flush import FlushPlan
@@ -437,7 +438,7 @@ class MetadataLog:
             with self._translate_io_errors("read a snapshot in"):
                 file = self._fs.open(path, writable=False)
                 try:
-                    size_bytes, head = file.size(), file.read_at(SNAPSHOT_HEADER_READ_BYTES, 0)
+                    size_bytes, head = file.size(), salvage(file.read_at, SNAPSHOT_HEADER_READ_BYTES, 0, set())
                 finally:
                     file.close()
             try:

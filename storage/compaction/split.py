@@ -12,7 +12,7 @@ from odradek.storage.compaction.source import SourceSegmentReader
 from odradek.storage.compaction.task import CleanedGroup, CleaningProgress, CleaningResult, CleaningStats, CleaningTask
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.segment.names import LOG_SUFFIX, TXN_INDEX_SUFFIX, segment_file_name
-from odradek.storage.segment.txn_index import decode_aborted_txns
+from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns
 
 
 def split_segment(task: CleaningTask, fs: FileSystem, report: Callable[[CleaningProgress], None]) -> CleaningResult:
@@ -29,7 +29,10 @@ def split_segment(task: CleaningTask, fs: FileSystem, report: Callable[[Cleaning
         report(CleaningProgress(copied_bytes, size, copied_bytes))
 
     mtime_ms = fs.mtime_ms(get_path(LOG_SUFFIX))
-    aborted_txns = deque(decode_aborted_txns(fs.read_file(get_path(TXN_INDEX_SUFFIX)) if task.txn_indexes else b""))
+    aborted_txns: deque[AbortedTxn] = deque()
+    if task.txn_indexes:  # `read_file` would hide a bad sector
+        with closing(fs.open(get_path(TXN_INDEX_SUFFIX), writable=False)) as index:
+            aborted_txns += decode_aborted_txns(index.read_at(index.size(), 0))
     segments, builder = [], CleanedSegmentBuilder(fs, task, source.base_offset)
     try:
         reader = SourceSegmentReader(

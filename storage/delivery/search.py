@@ -25,6 +25,7 @@ from odradek.storage.delivery.timestamp_scan import (
     scan_until_pending,
 )
 from odradek.storage.env.fs import FileSystem
+from odradek.storage.env.sectors import BadSector
 from odradek.storage.errors import CorruptIndex, LogClosed
 from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.log_file import LogFile
@@ -39,6 +40,10 @@ Capturing the state of each segment blocks the event loop for 1-2 µs.
 """
 
 
+def _get_unreadable_path(error: Exception | None) -> str | None:
+    return error.filename if isinstance(error, BadSector) else None
+
+
 class PendingSearchResult(NamedTuple):
     """The result of a search. All batches below `offset` are due."""
 
@@ -48,6 +53,8 @@ class PendingSearchResult(NamedTuple):
     cursor: tuple[LogSegment, int] | None
     """Segment and file position at which the search stopped, if known."""
     error_message: str | None
+    unreadable_path: str | None = None
+    """The file, if the error is a bad sector."""
     """Set if the search stopped at unreadable data."""
 
 
@@ -131,9 +138,15 @@ class PendingBatchSearch:
         except FileNotFoundError:
             raise
         except (OSError, CorruptBatch) as error:
-            return PendingSearchResult(offset, None, None, str(error))
+            return PendingSearchResult(offset, None, None, str(error), _get_unreadable_path(error))
         error_message = None if scan.failure is None else str(scan.failure)
-        return PendingSearchResult(scan.next_offset, scan.pending_timestamp, (segment, scan.position), error_message)
+        return PendingSearchResult(
+            scan.next_offset,
+            scan.pending_timestamp,
+            (segment, scan.position),
+            error_message,
+            _get_unreadable_path(scan.failure),
+        )
 
     def _check_time_index(
         self, file: LogFile, snapshot: SegmentSnapshot, end_offset: int

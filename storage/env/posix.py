@@ -47,8 +47,13 @@ def _sync(run_sync: RunSync, sync: Callable[[int], None], fd: int, path: str) ->
     except OSError as error:
         if error.errno in SPACE_ERRNOS:
             raise SyncFailed(error.errno, error.strerror) from error
-        error.filename = path
+        _name_file(error, path)
         raise
+
+
+def _name_file(error: OSError, path: str) -> None:
+    if error.errno is not None:  # otherwise the name would replace the message
+        error.filename = path
 
 
 def read_fully(fd: int, path: str, size: int, position: int) -> bytes:
@@ -83,7 +88,7 @@ def retry_read(error: OSError, read: Callable[[], T], fd: int, path: str, positi
         except OSError as second_error:
             if second_error.errno == errno.EIO and _is_device_readable(path):
                 raise BadSector(error.errno, error.strerror, path) from None
-    error.filename = path
+    _name_file(error, path)
     raise error
 
 
@@ -153,7 +158,7 @@ class PosixFile:
                 self._write_remaining(data, written, position)
         except OSError as error:
             if self.retry_when_full is None or error.errno not in SPACE_ERRNOS:
-                error.filename = self.path
+                _name_file(error, self.path)
                 raise
             self.retry_when_full(partial(self._write_remaining, data, 0, position), self.path)
 

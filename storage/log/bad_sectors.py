@@ -51,6 +51,8 @@ def _request_check(log: PartitionLog, error: BadSector) -> None:
     if segment is None or file is None or segment.base_offset != file.base_offset or state.is_closed:
         return  # a reader has kept a deleted file open
     if segment.is_active:
+        for index in (segment.offset_index.file, segment.time_index.file):  # the roll writes to both
+            state.with_storage_errors("roll", index.replace_bad_sectors)
         log.roll()
     if not segment.is_check_requested:
         logger.warning("checking segment after a read error partition=%s reason=%s", log.tp, error)

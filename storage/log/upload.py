@@ -510,5 +510,5 @@ def plan_range_uploads(log: PartitionLog, start_offset: int, end_offset: int) ->
         first, end = max(start_offset, segment.base_offset), min(end_offset, state.segment_end_offset(segment))
         if first < end:
             batches = RangeUpload(log, OffsetRange(first, end))
-            uploads.append((batches, state.with_storage_errors("read", segment.txn_index.read_bytes)))
+            uploads.append((batches, state.with_storage_errors("read", segment.txn_index.read_intact)))
     return uploads

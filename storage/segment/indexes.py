@@ -111,6 +111,14 @@ class IndexFile:
         self.count = len(entries) // self.entry_size
         self.writable = False
 
+    def replace_bad_sectors(self) -> None:
+        """Put invalid entries in place of unreadable ones, because a write to a part of their block would fail."""
+        bad_blocks: set[int] = set()
+        data = salvage(self._open().read_at, self.written_bytes, 0, bad_blocks)
+        if bad_blocks:
+            self._open().truncate(0)
+            self._open().write_at(data, 0)
+
     def is_full(self) -> bool:
         """Return whether the index is at capacity."""
         return self.count >= self.max_entries

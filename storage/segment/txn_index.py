@@ -128,6 +128,10 @@ class TransactionIndex:
             transactions.append(AbortedTxn(*fields))
         return transactions
 
+    def read_intact(self) -> bytes:
+        """Return the bytes of the file for a copy, or raise BadSector."""
+        return self._read(0, self.size)
+
     def read_bytes(self) -> bytes:
         """Return the bytes of the file, with invalid ones in place of bad sectors."""
         return salvage(lambda size, start: self._read(start, start + size), self.size, 0, set())

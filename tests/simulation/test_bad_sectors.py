@@ -10,8 +10,9 @@ import pytest
 
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import Client
+from tests.simulation.node import Node
 from tests.simulation.runner import Result
-from tests.simulation.runtime.disk import PAGE_BYTES
+from tests.simulation.runtime.disk import PAGE_BYTES, Disk
 from tests.simulation.scenario import Options, Scenario
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.ledger import Ledger
@@ -20,6 +21,10 @@ from tests.support.formats.batches import Record
 from tests.support.runner.sweeps import sized
 
 COUNT = 40
+
+
+def list_segments(node: Node) -> list[tuple[Disk, Path]]:
+    return [(disk, path) for disk in node.disks for path in sorted(Path(disk.path).glob("t-0/*.log"))]
 
 
 async def find_unreadable(ledger: Ledger, client: Client) -> set[int]:
@@ -62,9 +67,7 @@ def test_only_the_batches_in_a_bad_sector_are_lost_and_only_while_it_lasts(
             stop()
             await node.wait_for_exit()
 
-        disk, path = rng.choice(
-            [(disk, path) for disk in node.disks for path in sorted(Path(disk.path).glob("t-0/*.log"))]
-        )
+        disk, path = rng.choice(list_segments(node))
         data, start, affected = path.read_bytes(), 0, set()
         block = rng.choice((0, len(data) - 1, rng.randrange(len(data)))) // PAGE_BYTES * PAGE_BYTES
         while start < len(data):

@@ -191,6 +191,19 @@ def test_move_finds_damage_and_keeps_its_source(broker: BrokerProcess, disk: Fla
     assert find_unreadable(broker) == lost and segment.exists()
 
 
+def test_scheduled_delivery_continues_after_damage(broker: BrokerProcess, disk: FlakyDisk) -> None:
+    broker.start()
+    with broker.connect() as client:
+        client.create_topic("t", delivery_mode="scheduled")
+        due_ms = int(time.time() * 1000) + 3000
+        for number in range(10):
+            client.append("t", batches.build([Record(create_value(number), timestamp=due_ms + number)]))
+    [segment] = broker.log_directories[0].glob("t-0/*.log")
+    lost = break_batches(disk, segment, segment.read_bytes().index(create_value(5)))
+    wait_for_damage(broker, segment, lambda: find_unreadable(broker, 10))
+    assert find_unreadable(broker, 10) == lost
+
+
 def test_backup_finds_damage(broker: BrokerProcess, disk: FlakyDisk, tmp_path: Path) -> None:
     segment = start_filled(broker)[0]
     lost = break_batches(disk, segment)

@@ -10,6 +10,7 @@ from typing import Any
 from odradek.broker.partition.delivery import DeliveryScheduler
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.instruments import DeliveryStats
+from odradek.storage.delivery.search import PendingSearchResult
 from odradek.storage.env.disk import Disk
 from tests.support.harnesses.clocks import ManualClock
 from tests.support.harnesses.scheduled_topic import CLOCK_UNCERTAINTY_MS
@@ -36,12 +37,13 @@ class FakeScheduledPartition:
     def plan_search(self, now_ms: int) -> FakeScheduledPartition | None:
         return self if self.is_lagging else None
 
-    def run(self) -> None:
+    def run(self) -> PendingSearchResult:
         self.harness.searched.append(self.tp)
         if self.fails:
             raise RuntimeError("injected failure")
+        return PendingSearchResult(0, None, None, None)
 
-    def apply_search_result(self, search: FakeScheduledPartition, found: None) -> bool:
+    def apply_search_result(self, search: FakeScheduledPartition, found: PendingSearchResult) -> bool:
         self.is_lagging = self.keeps_lagging
         return False
 
@@ -70,8 +72,9 @@ class DeliverySchedulerHarness:
         self.running_count += 1
         self.max_running = max(self.max_running, self.running_count)
         try:
-            call()
+            result = call()
             await asyncio.sleep(0)
+            return result
         finally:
             self.running_count -= 1
 

@@ -84,9 +84,12 @@ def test_a_damaged_journal_is_reported_and_kept_unless_its_tail_is_torn(director
     kept = [] if offset == OFFSETS[-1] else [path.read_bytes()]
     for _ in range(2):
         with load(directory, clean=True) as logs:
-            assert read_offsets(logs.logs[TP]) == OFFSETS[:offset]
+            assert read_offsets(logs.logs[TP]) == [each for each in OFFSETS if each != offset]
+            lost = [(damage.first_offset, damage.end_offset) for _, damage in logs.logs[TP].damaged_ranges()]
+            assert lost == [(offset, offset + 1)] * len(kept)
     assert read_files(directory, "*.journal*") == kept
-    assert sum(record.levelno == logging.ERROR for record in caplog.records) == len(kept)
+    errors = [record.message for record in caplog.records if record.levelno == logging.ERROR]
+    assert sum("log is damaged" not in message for message in errors) == len(kept)
 
 
 @pytest.mark.parametrize(("epoch", "batch_count", "clean"), [(0, 1, False), (1, 1, False), (1, 0, True)])
