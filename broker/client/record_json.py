@@ -16,8 +16,7 @@ from binascii import crc32
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from odradek._json import COMPACT, parse_number, serialize_json
-from odradek._json import parse_json as parse_json
+from odradek._json import COMPACT, has_own_spelling, parse_number, serialize_json
 from odradek.protocol.records.batch import NO_TIMESTAMP, TimestampType
 from odradek.protocol.records.schema_id import SCHEMA_ID_HEADERS
 
@@ -71,9 +70,8 @@ def format_json(message: ConsumerRecord, **overrides: object) -> bytes:
         if f"{field}SchemaId" in overrides:
             stored = base64.b64encode(getattr(record, field)).decode()
             document[f"{field}Original"] = {"base64": stored, "checksum": _checksum(document, field)}
-    return (
-        _dump_exactly(document) if overrides else COMPACT.encode(document).encode(errors="backslashreplace")
-    ) + b"\n"
+    text = serialize_json(document) if overrides else COMPACT.encode(document)
+    return text.encode(errors="backslashreplace") + b"\n"
 
 
 def record_from_json(
@@ -176,9 +174,9 @@ def _is_base64(data: object) -> bool:
 
 def _checksum(document: dict[str, Any], field: str) -> int:
     """Ignore what other JSON tools change: white space, the order of names, and the spelling of a fraction."""
-    content = json.loads(
-        serialize_json([document.get(field), document.get(f"{field}SchemaId")]), parse_float=parse_number
-    )
+    content = [document.get(field), document.get(f"{field}SchemaId")]
+    if has_own_spelling(content):
+        content = json.loads(serialize_json(content), parse_float=parse_number)
     return crc32(serialize_json(content, _CHECKSUM_ENCODER).encode())
 
 

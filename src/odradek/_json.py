@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal, InvalidOperation
+from functools import cache
 from typing import Any
 
 COMPACT = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
@@ -59,9 +60,17 @@ def parse_number(text: str) -> float:
     return ExactFloat(text)
 
 
-def parse_json(text: bytes | str, **options: Any) -> Any:
+def parse_json(text: bytes | str, parse_constant: Callable[[str], Any] | None = None) -> Any:
     """Like `json.loads`, but keep the text of numbers, and raise ValueError if an object repeats a name."""
-    return json.loads(text, parse_float=ExactFloat, parse_int=_parse_int, object_pairs_hook=_build_object, **options)
+    decoded = text if isinstance(text, str) else text.decode(json.detect_encoding(text), "surrogatepass")
+    return _get_decoder(parse_constant).decode(decoded)
+
+
+@cache
+def _get_decoder(parse_constant: Callable[[str], Any] | None) -> json.JSONDecoder:
+    return json.JSONDecoder(
+        parse_float=ExactFloat, parse_int=_parse_int, parse_constant=parse_constant, object_pairs_hook=_build_object
+    )
 
 
 def _parse_int(text: str) -> float:
@@ -75,18 +84,32 @@ def _build_object(members: list[tuple[str, Any]]) -> dict[str, Any]:
     return result
 
 
+def has_own_spelling(value: Any) -> bool:
+    """Return whether a value contains an ExactFloat whose text the json module would change."""
+    if isinstance(value, ExactFloat):
+        return float.__repr__(value) != value.text
+    for item in value.values() if isinstance(value, dict) else value if isinstance(value, (list, tuple)) else ():
+        if not isinstance(item, (str, int)) and has_own_spelling(item):
+            return True
+    return False
+
+
 def serialize_json(value: Any, encoder: json.JSONEncoder = COMPACT) -> str:
     """Like `encoder.encode`, which cannot write the text of an ExactFloat. The encoder must not indent."""
+    return _serialize(value, encoder) if has_own_spelling(value) else encoder.encode(value)
+
+
+def _serialize(value: Any, encoder: json.JSONEncoder) -> str:
     if type(value) in (int, ExactFloat):
         return repr(value)
     if isinstance(value, dict):
         members = [
             encoder.encode(name if isinstance(name, str) else encoder.encode(name))
             + encoder.key_separator
-            + serialize_json(value[name], encoder)
+            + _serialize(value[name], encoder)
             for name in (sorted(value) if encoder.sort_keys else value)
         ]
         return f"{{{encoder.item_separator.join(members)}}}"
     if isinstance(value, list | tuple):
-        return f"[{encoder.item_separator.join([serialize_json(item, encoder) for item in value])}]"
+        return f"[{encoder.item_separator.join([_serialize(item, encoder) for item in value])}]"
     return encoder.encode(value)

@@ -193,6 +193,15 @@ def test_outages_keep_data_and_ports(dev):
     assert "clean=False" in dev.call("GET /log")
 
 
+def test_long_fraction_keeps_its_digits(dev):
+    amount, schema = "1.123456789012345678", json.dumps({"schemaType": "JSON", "schema": "{}"}).encode()
+    versions = dev.status["schema_registry_url"] + "/subjects/t-value/versions"
+    urlopen(Request(versions, schema, {"Content-Type": "application/json"})).close()
+    dev.call("POST /topics/t/records", f'{{"records": [{{"value": {amount}}}], "use_schema": true}}')
+    with urlopen(f"http://{dev.control}/topics/t/records?use_schema=true") as response:
+        assert json.load(response, parse_float=str)["records"][0]["value"] == amount
+
+
 def test_groups_and_schemas_last_until_a_reset(dev):
     subjects = dev.status["schema_registry_url"] + "/subjects"
     schema = json.dumps({"schema": '"int"'}).encode()

@@ -37,6 +37,8 @@ def fit_float(number: object, path: str, *, is_double: bool) -> float:
 
     A 32-bit float therefore holds 0.1 and 0.10000000149, but not 0.1000000001 or 16777217.
     """
+    if is_double and isinstance(number, float) and float.__repr__(number) == repr(number):
+        return float(number)
     exact = Decimal(str(number))
     nearest = float(exact) if is_double else array("f", [float(exact)])[0]
     if exact.is_finite() and exact != Decimal(repr(nearest)):

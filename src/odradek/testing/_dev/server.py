@@ -19,6 +19,7 @@ from tornado.http1connection import HTTP1Connection
 from tornado.httpserver import HTTPServer
 from tornado.web import Application, RequestHandler
 
+from odradek._json import parse_json, serialize_json
 from odradek.broker.web import origins
 from odradek.broker.web.socket_owner import is_from_own_user
 from odradek.testing._awaitable import run_in_thread
@@ -80,7 +81,7 @@ class _Handler(RequestHandler):
             return
         self.set_header("Content-Type", "text/plain; charset=utf-8" if isinstance(result, str) else "application/json")
         self.set_header("X-Content-Type-Options", "nosniff")
-        self.write(result if isinstance(result, str) else json.dumps(result) + "\n")
+        self.write(result if isinstance(result, str) else serialize_json(result, json.JSONEncoder()) + "\n")
 
     get = head = post = put = patch = delete = options = _handle
 
@@ -131,8 +132,6 @@ class _Handler(RequestHandler):
     def _parse_body(self) -> Json:
         if not self.request.body:
             return {}
-        from odradek.broker.client.record_json import parse_json  # slow to import
-
         try:
             body = parse_json(self.request.body)
         except (ValueError, RecursionError) as error:
