@@ -98,7 +98,7 @@ def test_delay_needs_a_scheduled_topic(unique: str, exists: bool):
     eventually(lambda: [record["value"] for record in export(unique)] == ["now"])
 
 
-def test_user_who_may_not_describe_configs_can_produce(unique: str):
+def test_user_who_may_not_describe_configs_can_send_only_current_records(unique: str):
     config = {"authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer"}
     with EmbeddedBroker({**config, "allow.everyone.if.no.acl.found": True}) as broker:
         topic = f"--topic {unique} -b {broker.bootstrap_servers}"
@@ -108,9 +108,13 @@ def test_user_who_may_not_describe_configs_can_produce(unique: str):
         assert (
             run(f"produce {topic} --json", json.dumps({"value": "new", "timestamp": time.time_ns() // 10**6})).err == ""
         )
-        assert run(f"produce {topic} --json", f"{OLD_RECORD}\n" * 2).err.count("DescribeConfigs") == 1
-        assert "DescribeConfigs" in run(f"produce {topic} --delay-ms 1", "later").err
-        eventually(lambda: run(f"consume {topic} -e").out.split() == ["new", "old", "old", "later"])
+        assert "DescribeConfigs" in run(f"produce {topic} --json", OLD_RECORD, status=1).err
+        error = run(f"produce {topic} --delay-ms 1", "refused", status=1).err
+        follow_advice(error.replace("User:NAME", f"User:ANONYMOUS -b {broker.bootstrap_servers}"))
+        eventually(lambda: not cli.run_unchecked("configs", "describe", *topic.split()).code)
+        run(f"produce {topic} --json", OLD_RECORD)
+        run(f"produce {topic} --delay-ms 1", "later")
+        eventually(lambda: run(f"consume {topic} -e").out.split() == ["new", "old", "later"])
 
 
 def test_input_from_windows(unique: str):
@@ -148,6 +152,13 @@ def test_export_has_only_committed_records(broker: EmbeddedBroker, unique: str):
         assert result.out == "paid\n" and f"open transaction in {unique}-0 at offset 4" in result.err
     for option in ("--isolation-level read_uncommitted", "-X isolation.level=read_uncommitted"):
         assert [record["value"] for record in export(unique, option)] == ["aborted", "paid", "open"]
+
+
+def test_header_name_that_is_not_utf8_is_copied(unique: str):
+    run(f"produce {unique} --property parse.headers=true", b"caf\xe9:v\tvalue")
+    run(f"produce {unique} --json", run(f"consume {unique} -e --json").out)
+    command = [sys.executable, "-m", "odradek", "consume", unique, "-e", "--property=print.headers=true"]
+    assert subprocess.check_output(command) == b"caf\xe9:v\tvalue\n" * 2
 
 
 # --- names
@@ -250,6 +261,19 @@ def test_exported_offsets_can_be_loaded(names: list[str], tmp_path: Path):
 def test_offsets_as_spreadsheets_save_them(text: str, tmp_path: Path):
     (path := tmp_path / "offsets.csv").write_bytes(text.encode())
     assert plan_from_file(path, "g") == [("g", 0, 3), ("g", 1, 4)]
+
+
+def test_all_groups_are_those_of_the_file(tmp_path: Path, unique: str):
+    run(f"groups reset-offsets {unique}-other -t orders --to-earliest --execute")
+    (path := tmp_path / "offsets.csv").write_text(f"{unique},orders,0,3\n")
+    assert plan_from_file(path, "--all-groups") == [(unique, 0, 3)]
+
+
+@pytest.mark.parametrize("second_line", ["", "{}-b,missing,0,3"])
+def test_mistake_for_one_group_changes_no_group(tmp_path: Path, unique: str, second_line: str):
+    (path := tmp_path / "offsets.csv").write_text(f"{unique}-a,orders,0,3\n{second_line.format(unique)}")
+    run(f"groups reset-offsets --group {unique}-a --group {unique}-b --from-file {path} --execute", status=1)
+    assert unique not in run("groups list").out
 
 
 def test_line_with_a_mistyped_group_is_reported(tmp_path: Path):

@@ -194,7 +194,8 @@ class DefaultMessageFormatter:
         if not headers:
             return b"NO_HEADERS"
         return self._header_separator.join(
-            name.encode() + b":" + self._deserialize("headers.deserializer", value) for name, value in headers
+            name.encode(errors="surrogateescape") + b":" + self._deserialize("headers.deserializer", value)
+            for name, value in headers
         )
 
     def _format_key(self, message: ConsumerRecord) -> bytes:

@@ -50,7 +50,8 @@ This preserves keys, values, headers, timestamps and, if the target has enough o
 transactions, pass `--isolation-level read_uncommitted`.
 
 `produce` stops at the first record that is older than the target's `retention.ms`. Raise that setting, or pass
-`--reset-timestamps`. This check and that of `--delay-ms` need the `DescribeConfigs` permission on the topic.
+`--reset-timestamps`. Without the `DescribeConfigs` permission on the topic, `produce` refuses records that are older
+than seven days, and `--delay-ms`.
 
 In your own input, only `value` is required:
 

@@ -345,14 +345,15 @@ def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
     planner = OffsetResetPlanner(client, options)
     plans: dict[str, PartitionOffsets] = {}
     status = 0
-    for group_id in select_group_ids(client, options):
+    for group_id in planner.file_group_ids or select_group_ids(client, options):
         state = fetch_group_state(partial(describe_group, client), group_id)
         if not check_inactive(group_id, state, options):
             status = 1
             continue
         plans[group_id] = planner.plan(group_id, _fetch_offsets)
-        if options.execute and plans[group_id]:
-            commit_offsets(client, group_id, plans[group_id])
+    for group_id, offsets in plans.items():  # after all plans, so that a mistake changes nothing
+        if options.execute and offsets:
+            commit_offsets(client, group_id, offsets)
     show_resets(plans, options)
     return status
 

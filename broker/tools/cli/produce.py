@@ -42,7 +42,7 @@ from odradek.broker.tools.cli.client_options import (
 )
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
-from odradek.broker.tools.cli.output import print_json, print_warning
+from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.schema_options import add_encoding_options, create_encoders, format_reason, open_codec
 from odradek.protocol.errors import ErrorCode
@@ -82,19 +82,18 @@ def create_shifted_clock(now_ms: Callable[[], int], delay_text: str) -> Callable
 class TargetTopic:
     """Refuses records that a topic would deliver too early, or delete immediately.
 
-    A user who may not describe the topic's configs can still produce, and gets a warning.
+    If the user may not describe the topic's configs, it is assumed to have Kafka's defaults.
     """
 
     def __init__(self, client: ClusterClient, topic: str, config: TopicProducerConfig) -> None:
         self._client, self._topic, self._config = client, topic, config
-        self._has_warned = False
 
     def check_scheduled(self) -> None:
         """Raise CommandError unless the topic delays records. The topic is not created."""
         configs = self._describe(timeout_s=0)
         if configs is None:
-            self._warn("the records are delayed only if it has delivery.mode=scheduled")
-        elif configs.get("delivery.mode") != "scheduled":
+            raise CommandError(f"--delay-ms needs a topic with scheduled delivery. {self._format_denial()}")
+        if configs.get("delivery.mode") != "scheduled":
             command = f"odradek topics {'alter' if configs else 'create'} {self._topic} -c delivery.mode=scheduled"
             raise CommandError(
                 f"--delay-ms needs a topic with scheduled delivery, so nothing was sent: run `{command}`"
@@ -107,8 +106,9 @@ class TargetTopic:
             return
         age = f"record on line number {line_number} is {age_ms / DAY_MS:.1f} days old"
         if self._configs is None:
-            self._warn(f"the {age}, and is deleted immediately unless retention.ms is longer")
-            return
+            raise CommandError(
+                f"The {age}, so it may be deleted unless you add --reset-timestamps. {self._format_denial()}"
+            )
         raise CommandError(
             f"The {age}, so topic {self._topic} would delete it (retention.ms={self._max_age_ms}). Run `odradek topics "
             f"alter {self._topic} -c retention.ms=-1` to keep old records, or add --reset-timestamps"
@@ -136,10 +136,9 @@ class TargetTopic:
                 return {}
             backoff.sleep()
 
-    def _warn(self, risk: str) -> None:
-        if not self._has_warned:
-            print_warning(f"cannot check topic {self._topic} without the DescribeConfigs permission: {risk}")
-        self._has_warned = True
+    def _format_denial(self) -> str:
+        command = f"odradek acls add --topic {self._topic} --operation DescribeConfigs --allow-principal User:NAME"
+        return f"To let you check the topic's settings, an administrator can run `{command}`"
 
 
 class LineMessageReader:

@@ -100,6 +100,8 @@ class OffsetResetPlanner:
         self._client = client
         self._options = options
         self._file_plans = read_reset_plans(options.from_file, options.group) if options.from_file is not None else {}
+        self.file_group_ids = [] if options.group else sorted(self._file_plans)
+        """The groups that --all-groups selects with --from-file. They need not exist yet."""
         if options.group and (others := sorted(self._file_plans.keys() - set(options.group))):
             print_warning(f"ignoring the offsets of groups that were not selected: {format_names(others, 5)}")
 

@@ -280,9 +280,8 @@ def _fetch_offsets(topics: Collection[str], client: ClusterClient, group_id: str
 def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
     planner = OffsetResetPlanner(client, options)
     plans: dict[str, PartitionOffsets] = {}
-    groups = [
-        describe_streams_group(client, each) for each in select_group_ids(client, options, (STREAMS_PROTOCOL_TYPE,))
-    ]
+    group_ids = planner.file_group_ids or select_group_ids(client, options, (STREAMS_PROTOCOL_TYPE,))
+    groups = [describe_streams_group(client, each) for each in group_ids]
     internal_topics = {name for group in groups for name in group.internal_topics}
     for name in sorted(set(options.delete_internal_topic) - internal_topics):
         raise CommandError(f"The topic '{name}' is not an internal topic of the selected groups.")
