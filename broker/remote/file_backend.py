@@ -22,7 +22,7 @@ from odradek.broker.remote.backend import ObjectInfo, StoreAccessDenied, StoreRe
 from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import timeout
 from odradek.storage.errors import RemoteObjectMissing, RemoteStorageError
-from odradek.storage.remote.layout import CLUSTER_KEY, SNAPSHOTS_PREFIX
+from odradek.storage.remote.layout import CLUSTER_KEY
 
 T = TypeVar("T")
 
@@ -125,7 +125,7 @@ class FileBackend:
             with self._directory_lock:
                 for directory in reversed(path.parents[:-1]):
                     with suppress(FileExistsError):
-                        os.mkdir(directory, dir_fd=root)  # noqa: TID251
+                        os.mkdir(directory, 0o770, dir_fd=root)  # noqa: TID251
                 if not may_replace:
                     with suppress(OSError):  # the target exists, or the file system has no hard links
                         os.link(staging_name, path, src_dir_fd=root, dst_dir_fd=root)  # noqa: TID251
@@ -137,7 +137,7 @@ class FileBackend:
 
     def _create(self, key: str, data: bytes) -> None:
         changed = [self._root, *(path.parent for path in (self._root, *self._root.parents) if not path.exists())]
-        self._root.mkdir(parents=True, exist_ok=True)
+        self._root.mkdir(0o770, parents=True, exist_ok=True)  # the brokers of a cluster may share only a group
         staging, target = self._root / _make_staging_name(), self._root / key
         try:
             with staging.open("xb") as file:
@@ -228,9 +228,8 @@ class _StagedFile:
 
     def _open(self) -> BinaryIO:
         if self._file is None:
-            mode = 0o660 if self._path.is_relative_to(SNAPSHOTS_PREFIX) else 0o666  # snapshots contain credentials
             with self._backend.open_root() as root:
-                descriptor = os.open(self._name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode, dir_fd=root)  # noqa: TID251
+                descriptor = os.open(self._name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o660, dir_fd=root)  # noqa: TID251
             self._file = os.fdopen(descriptor, "wb")
         return self._file
 

@@ -333,16 +333,20 @@ class PosixDirHandle:
 def _open_regular_file(path: str, flags: int) -> tuple[int, int]:
     """Open a regular file and return its descriptor and size.
 
-    FIFOs, sockets and devices raise OSError, because they would otherwise look like empty files.
+    FIFOs, sockets and devices raise OSError, because they would otherwise look like empty files. A file that is opened
+    for writing becomes private, because an earlier release or Kafka may have created it readable by everyone.
     """
     try:
-        fd = os.open(path, flags | os.O_CLOEXEC, 0o644)  # noqa: TID251
+        fd = os.open(path, flags | os.O_CLOEXEC, 0o600)  # noqa: TID251
     except OSError as error:
         if error.errno == errno.ENXIO:  # a socket, or a FIFO without a reader
             raise _not_regular_file_error(path) from error
         raise
     stat_result = os.fstat(fd)
     if stat.S_ISREG(stat_result.st_mode):
+        if stat_result.st_mode & stat.S_IROTH and flags & (os.O_WRONLY | os.O_RDWR):
+            with suppress(OSError):  # another user owns it, or the file system has no modes
+                os.fchmod(fd, 0o600)
         return fd, stat_result.st_size
     os.close(fd)
     if stat.S_ISDIR(stat_result.st_mode):
@@ -494,8 +498,8 @@ class PosixFileSystem:
             os.unlink(path)  # noqa: TID251
 
     def make_dirs(self, path: str) -> None:
-        """Create the directory and missing parents."""
-        os.makedirs(path, exist_ok=True)  # noqa: TID251
+        """Create the directory, which only its owner can enter, and missing parents."""
+        os.makedirs(path, 0o700, exist_ok=True)  # noqa: TID251
 
     def remove_dir(self, path: str) -> None:
         """Remove an empty directory if it exists."""
@@ -528,7 +532,7 @@ class PosixFileSystem:
 
     def lock(self, path: str) -> PosixLock:
         """Acquire an exclusive file lock, or raise BlockingIOError if another broker holds it."""
-        fd = self._open_with(os.open, path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)  # noqa: TID251
+        fd = self._open_with(os.open, path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)  # noqa: TID251
         try:
             _platform.lock_file(fd)
         except OSError:

@@ -148,7 +148,7 @@ class BackupRestore:
         with self._progress("extracting", self._reader.log_bytes) as counter:
             for entry, member in self._reader.read_logs():
                 path = os.path.join(self._get_log_dir(entry).path, member.name)
-                os.makedirs(os.path.dirname(path), exist_ok=True)
+                self._fs.make_dirs(os.path.dirname(path))
                 is_segment = member.name.endswith(names.LOG_SUFFIX)
                 with open(path, "wb") as file:
                     for piece in member.content:

@@ -73,8 +73,6 @@ class TargetDirs:
         lock_files = [Path(log_dir.path, LOCK_FILE) for log_dir in self.all]
         missing = {path for file in lock_files for path in (file, *file.parents) if not os.path.lexists(path)}
         try:
-            for log_dir in self.all:
-                os.makedirs(log_dir.path, mode=0o700, exist_ok=True)
             with self.lock(create=True):
                 self.check_empty()  # from here on, the contents belong to this restore
                 try:

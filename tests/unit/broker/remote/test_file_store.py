@@ -44,6 +44,11 @@ def find_inodes(root: Path, *names: str) -> list[int]:
     return [(root / name).stat().st_ino for name in names]
 
 
+async def test_other_users_cannot_read_objects(root: Path, store: ObjectStore):
+    await store.put("t/0/a", b"x")
+    assert not [name for name in (".", *list_tree(root)) if (root / name).stat().st_mode & 0o007]
+
+
 async def test_changes_are_synced_with_their_directories(root: Path, monkeypatch: pytest.MonkeyPatch):
     synced: dict[int, set[str]] = {}
     monkeypatch.setattr(_platform, "fsync", lambda fd: synced.update({os.fstat(fd).st_ino: list_tree(root)}))
