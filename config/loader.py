@@ -121,10 +121,12 @@ def load_config(
     environment_values = parse_environment(environ)
     for name in filter(_is_plain_setting, environment_values):  # docker run --env-file keeps quotes and comments
         reject_shell_syntax(name, environment_values[name])
+    override_values = parse_overrides(overrides)
+    for name in filter(_is_plain_setting, override_values):
+        if re.search("(^|,)~/", override_values[name].text):  # a shell keeps the ~ in log.dirs=~/data
+            reject_shell_syntax(name, override_values[name])
     return validate_static_config(
-        {**file_values, **environment_values, **parse_overrides(overrides)},
-        {**BUILT_IN_DEFAULTS, **defaults},
-        environ,
+        {**file_values, **environment_values, **override_values}, {**BUILT_IN_DEFAULTS, **defaults}, environ
     )
 
 

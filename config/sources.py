@@ -56,7 +56,7 @@ _SERVICE_LINK = re.compile(
 _BITNAMI_PREFIX = "KAFKA_CFG_"
 _BITNAMI_CLIENT_AUTH = re.compile(r"KAFKA_TLS_(?:(\w+)_)?CLIENT_AUTH")
 _SHELL_SYNTAX = {
-    r"(^|\s)#|\s//|\s;(?!\s*\w+:)": "the comment would be part of the value; move it to its own line, or escape it",
+    r"(^|\s)#|\s//|\s;(?!\s*\w+:)": "the comment would be part of the value; move it to its own line",
     r"""(^|,)\s*["'\u2018\u201c\u201e]""": "the quotes would be part of the value; remove them",
     r"(^|,)\s*(~/|\$\w|\$\{\w+(:-[^}]*)?\})": "~ and variables are not expanded; write the value in full",
 }
@@ -102,9 +102,10 @@ def read_properties(
 
 def reject_shell_syntax(name: str, value: SourcedValue) -> None:
     """Raise InvalidConfig if a value has a comment, quotes or a variable. Kafka would use them as part of a path."""
+    is_url = name.endswith("url")  # it may have a password, in which a comma does not start another item
     for pattern, reason in _SHELL_SYNTAX.items():
-        if re.search(pattern, value.text):
-            setting = name if name.endswith("url") else f"{name}={' '.join(value.text.split())[:200]}"
+        if re.search(pattern, value.text.replace(",", "_") if is_url else value.text):
+            setting = name if is_url else f"{name}={' '.join(value.text.split())[:200]}"
             raise InvalidConfig(f"Invalid setting {setting} ({value.origin}): {reason}")
 
 

@@ -60,11 +60,9 @@ class HttpTransport:
             self._headers["Authorization"] = f"Basic {b64encode(user_info.encode()).decode()}"
         try:
             if ssl_context is None and parts.scheme == "https":
-                if ca_file:
-                    read_text(
-                        ca_file, max_bytes=MAX_DOCUMENT_BYTES, allow_latin1=True
-                    )  # OpenSSL would not name the cause
-                ssl_context = ssl.create_default_context(cafile=ca_file or None)
+                # The line break keeps an empty file from selecting the system's authorities.
+                pem = ca_file and read_text(ca_file, max_bytes=MAX_DOCUMENT_BYTES, allow_latin1=True) + "\n"
+                ssl_context = ssl.create_default_context(cadata=pem.encode("ascii", "replace").decode() or None)
         except OSError as error:
             raise RegistryRequestError(f"cannot load the CA file {ca_file}: {describe_error(error)}") from None
         self._client = HttpClient(

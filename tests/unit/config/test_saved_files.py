@@ -18,6 +18,8 @@ from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import ClientError
 from odradek.broker.client.security import with_security
 from odradek.broker.cluster.postgres_url import InvalidParameter, load_settings
+from odradek.broker.schemas.client import RegistryRequestError
+from odradek.broker.schemas.transport import HttpTransport
 from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE, parse_jaas_config
 from odradek.broker.security.jwks import JwksError, load_keys
 from odradek.broker.security.keystores import InvalidSslConfig
@@ -46,6 +48,7 @@ ERRORS = (
     InvalidSslConfig,
     JwksError,
     OSError,
+    RegistryRequestError,
 )
 """The errors that a command reports in one line."""
 PROVIDERS = {
@@ -93,6 +96,12 @@ def read_token(path: Path) -> str:
         "sasl.oauthbearer.token.endpoint.url": path.as_uri(),
     }
     return with_security(ClientConfig(), properties).sasl.get_http_authorization()
+
+
+def count_registry_authorities(path: Path) -> int:
+    with patch("odradek.broker.schemas.transport.HttpClient") as client:
+        HttpTransport("https://127.0.0.1", ca_file=str(path))
+    return client.call_args.kwargs["ssl_context"].cert_store_stats()["x509"]
 
 
 def read_postgres_password(query: str) -> str:
@@ -152,6 +161,7 @@ KINDS = {
     "key set": Kind('{"keys":\n[], "note": "é"}\n', lambda path: load_keys(path.as_uri()), []),
     "certificate": Kind(PEM, lambda path: certificates.load_identity(path).certificate, IDENTITY.certificate, True),
     "truststore": Kind(PEM, certificates.load_authorities, IDENTITY.certificate_pem, True),
+    "registry authority": Kind(f"é\n{IDENTITY.certificate_pem}", count_registry_authorities, 1, True),
     "pgpass": Kind(
         "127.0.0.1:5432:d:u:é\\:\\\\\n*:*:*:*:x\n", lambda path: read_postgres_password(f"passfile={path}"), "é:\\"
     ),
@@ -261,6 +271,17 @@ def test_comments_quotes_and_variables_in_a_setting_are_refused(path: Path, line
     variable = "KAFKA_" + key.upper().replace(".", "_")
     with pytest.raises(InvalidConfig, match=variable):
         load_config(None, {variable: value}, ())
+
+
+def test_an_override_is_refused_only_for_a_tilde() -> None:
+    with pytest.raises(InvalidConfig, match="not expanded"):
+        load_config(None, {}, ["log.dirs=/a,~/data"])
+    assert load_config(None, {}, ["log.dirs=/disk #2"]).resolver.get("log.dirs") == ("/disk #2",)
+
+
+def test_a_password_in_a_url_is_not_a_list(path: Path) -> None:
+    path.write_text(f"schema.registry.url={(url := 'https://u:a,$b,~/c@127.0.0.1')}")
+    assert load_client_properties(str(path)) == {"schema.registry.url": url}
 
 
 @pytest.mark.parametrize("line", ['ssl.truststore.location="/ca.pem"', "group.id=billing # new", "ssl.ca.location='a'"])
