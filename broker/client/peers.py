@@ -24,6 +24,9 @@ class PeerUnavailable(Exception):
 class Peers(Protocol):
     """Reaches the other brokers. Implemented by `NoPeers` and by cluster mode's `PeerClient`."""
 
+    user: str
+    """The SASL user that the brokers log in as, or an empty string."""
+
     async def request(self, node_id: int, message: Any, max_version: int, *, timeout_s: float = ...) -> Any:
         """Send a request in the latest common version and return its response, or raise PeerUnavailable."""
 
@@ -36,6 +39,8 @@ class Peers(Protocol):
 
 class NoPeers:
     """The peers of a single node."""
+
+    user = ""
 
     async def request(self, node_id: int, message: Any, max_version: int, *, timeout_s: float = 0) -> Any:
         """Raise PeerUnavailable."""

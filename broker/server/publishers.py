@@ -26,7 +26,6 @@ from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.broker.security.acl import CLUSTER_ACTION
 from odradek.broker.security.scram import get_mechanism_name
 from odradek.config.builders import (
     build_alter_log_dirs_config,
@@ -60,8 +59,9 @@ class CredentialPublisher:
     Kafka keeps them open.
     """
 
-    def __init__(self, socket_server: SocketServer, image: MetadataImage) -> None:
+    def __init__(self, socket_server: SocketServer, image: MetadataImage, get_peer_user: Callable[[], str]) -> None:
         self._socket_server = socket_server
+        self._get_peer_user = get_peer_user
         self._credentials = image.access.credentials
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
@@ -80,7 +80,7 @@ class CredentialPublisher:
             each
             for each in self._socket_server
             if each.context.principal in deleted
-            or ((each.context.principal, each.sasl_mechanism) in changed and not _is_broker(each.context))
+            or ((each.context.principal, each.sasl_mechanism) in changed and not self._is_broker(each.context))
         ]
         for connection in connections:
             if connection.context.api_key == ApiKey.ALTER_USER_SCRAM_CREDENTIALS:
@@ -90,10 +90,10 @@ class CredentialPublisher:
         if connections:
             logger.info("closed the connections of changed or deleted credentials connections=%d", len(connections))
 
-
-def _is_broker(context: RequestContext) -> bool:
-    """Return whether the client is another broker, which knows only the old password until it restarts."""
-    return context.client_id.startswith(PEER_CLIENT_ID_PREFIX) and context.is_authorized(CLUSTER_ACTION, audit=False)
+    def _is_broker(self, context: RequestContext) -> bool:
+        """Return whether the client is another broker, which knows only the old password until it restarts."""
+        is_peer_user = context.principal == f"User:{self._get_peer_user()}"
+        return is_peer_user and context.client_id.startswith(PEER_CLIENT_ID_PREFIX)
 
 
 class ClientQuotaPublisher:

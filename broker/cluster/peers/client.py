@@ -116,6 +116,7 @@ class PeerClient:
             client_id=f"{PEER_CLIENT_ID_PREFIX}{node_id}", max_response_bytes=MAX_RESPONSE_BYTES, sasl=security.login
         )
         self.listener_name = listener_name
+        self.user = security.login.user if security.login else ""
         self._get_tls_context = security.get_tls_context
         self._image = image
         self._run_in_executor = run_in_executor

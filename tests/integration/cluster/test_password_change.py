@@ -25,7 +25,7 @@ PROPERTIES = {
     "odradek.add.scram": f"{MECHANISM}=[name=admin,password=old] {MECHANISM}=[name=app,password=old] "
     f"{OTHER_MECHANISM}=[name=app,password=other]",
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
-    "super.users": "User:admin",
+    "super.users": "User:admin;User:app",
 }
 
 
