@@ -201,7 +201,7 @@ class FirstFlushes:
 
     def rewrite(self) -> None:
         """Replace the file after an unclean shutdown, because the writeback of its entries may have failed."""
-        if self.offsets:
+        if self.offsets or self._fs.exists(self._path):  # every append to a bad sector would fail
             with self._lock, suppress(DiskFull):
                 self._replace(self.offsets)
 

@@ -14,7 +14,7 @@ import pytest
 
 from tests.crash.disk_faults.harness import KAFKA_STORAGE_ERROR
 from tests.support.brokers import log_dirs
-from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.process import BrokerProcess, BrokerStartupError
 from tests.support.clients import backups, cli, offsets
 from tests.support.clients.raw_client import ConnectionClosed, eventually
 from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
@@ -294,6 +294,38 @@ def test_unreadable_indexes_and_snapshots_are_rebuilt(broker: BrokerProcess, dis
     for path in directory.glob("*index"):
         disk.drop_cached(path)
         path.read_bytes()
+
+
+def test_unreadable_files_of_the_log_directory_are_replaced(broker: BrokerProcess, disk: FlakyDisk) -> None:
+    start_filled(broker, 1)
+    broker.restart()  # writes the checkpoints
+    with broker.connect() as client:
+        client.create_topic("before")
+    broker.kill()
+    directory = broker.log_directories[0]
+    for path in (directory / "first-flushes", *directory.glob("*-checkpoint"), directory / "t-0/partition.metadata"):
+        disk.break_sector(path, 0)
+    broker.start()
+    with broker.connect() as client:
+        client.create_topic("after")
+        client.append("after", batches.from_values("v"))
+    assert not find_unreadable(broker, 1) and broker.stop() == 0
+
+
+def test_unreadable_metadata_is_named_and_repaired(broker: BrokerProcess, disk: FlakyDisk) -> None:
+    start_filled(broker, 1)
+    with broker.connect() as client:
+        for number in range(100):
+            client.create_topic(f"{number}".ljust(200, "x"))
+    assert broker.stop() == 0
+    [segment] = broker.log_directories[0].glob("__cluster_metadata-0/*.log")
+    disk.break_sector(segment, 3 * BLOCK_BYTES)
+    with pytest.raises(BrokerStartupError, match=f"{segment} is corrupt"):
+        broker.start()
+    result = run_tool(broker, "repair", "--execute", "--accept-metadata-loss")
+    assert result.returncode == 0, result.stdout + result.stderr
+    broker.start()
+    assert not find_unreadable(broker, 1)
 
 
 def test_coordinator_loads_damaged_offsets_before_and_after_a_repair(broker: BrokerProcess, disk: FlakyDisk) -> None:
