@@ -528,7 +528,8 @@ class PartitionLog:
 
     def lost_offsets(self) -> list[range]:
         """Return the offsets at which consumers stop, because the local segments have lost their records."""
-        return [lost for segment in self._state.segments for lost in self._reader.find_lost_offsets(segment)]
+        segments = [segment for segment in self._state.segments if segment.damage or self._state.gaps]
+        return [lost for segment in segments for lost in self._reader.find_lost_offsets(segment)]
 
     def remote_extent(self, offset: int) -> range:
         """Return the undeleted offsets of the remote segment, or of the gap in the catalog, that contains `offset`."""

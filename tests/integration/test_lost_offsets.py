@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from tests.support.clients.share_queue import ShareQueue, ShareSessionClient
 from tests.support.faults.corruption import flip_bits
 from tests.support.faults.disk import accept_loss, fetch_record_values, partition_dir, start
 from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka does not record damage")
 
@@ -102,12 +104,49 @@ def test_a_missing_segment_is_found_by_the_first_fetch(broker: BrokerProcess, pa
         assert b"".join(fetch_record_values(client, "t")) == b"01236789"
 
 
-def test_an_offline_repair_also_accepts_the_loss(broker: BrokerProcess) -> None:
+def test_a_search_by_time_does_not_pass_lost_offsets(broker: BrokerProcess) -> None:
     with start(broker) as client:
         client.create_topic("t", segment_ms="1")
         fill(client)
     broker.stop()
-    damage(broker, 2)
+    for offset in (2, 4, 8):
+        damage(broker, offset)
+    with start(broker, "t") as client:
+        for offset in (2, 4, 8):
+            wait_for_error(client, offset)
+        times = (1, 2001, 4001, 8001)
+        assert [client.list_offset("t", time).offset for time in times] == [0, 2, 2, 8]
+        accept_loss(broker, "t")
+        assert [client.list_offset("t", time).offset for time in times] == [0, 6, 6, -1]
+
+
+def test_the_gaps_of_a_formerly_compacted_topic_are_no_loss(broker: BrokerProcess) -> None:
+    broker.properties["log.cleaner.backoff.ms"] = "50"
+    with start(broker) as client:
+        client.create_topic("t", segment_ms="1", segment_index_bytes="24", min_cleanable_dirty_ratio="0")
+        for offset, key in enumerate("abbbb"):
+            client.append("t", batches.build([Record(b"%d" % offset, key=key.encode(), timestamp=1000 * offset + 1)]))
+        alter = partial(cli.run, "configs", "alter", "--topic=t", "--add-config", bootstrap=broker.bootstrap)
+        alter("cleanup.policy=compact")
+        eventually(lambda: b"".join(fetch_record_values(client, "t")) == b"034")
+        alter("cleanup.policy=delete")
+    broker.stop()
+    sizes = [path.stat().st_size for path in sorted(partition_dir(broker, "t").glob("*.log"))]
+    assert len(sizes) > 2, "the gap must be between two segments"
+    with start(broker, "t") as client:
+        assert b"".join(fetch_record_values(client, "t")) == b"034"
+
+
+@pytest.mark.parametrize("is_missing", [False, True], ids=["damaged", "missing"])
+def test_an_offline_repair_also_accepts_the_loss(broker: BrokerProcess, is_missing: bool) -> None:
+    with start(broker) as client:
+        client.create_topic("t", segment_ms="1")
+        fill(client)
+    broker.stop()
+    if is_missing:
+        segment(broker, 2).unlink()
+    else:
+        damage(broker, 2)
     with start(broker, "t") as client:
         wait_for_error(client, 2)
     broker.stop()

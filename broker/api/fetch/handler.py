@@ -666,6 +666,8 @@ class _FetchReader:
 
     def _handle_error(self, cached: CachedPartition, partition: Partition | None, failure: Exception) -> PartitionData:
         api, topic = self._api, partition.tp.topic if partition is not None else None
+        if isinstance(failure, RecordsLost) and not self._has_lease:  # a new leader may have replaced the objects
+            failure = LeaseExpired()
         if not isinstance(failure, _TRANSIENT_ERRORS):
             self._must_respond = self._has_error = True
         api.partitions.topic_stats.record_fetch_error(topic, failure)

@@ -7,6 +7,7 @@
   Kafka considers only local segments. On other topics, LATEST_TIERED and EARLIEST_PENDING_UPLOAD find nothing.
 - A consumer's timestamp and MAX_TIMESTAMP lookups return only offsets below the high watermark, or below the last
   stable offset with read_committed. If nothing matches, the result is offset -1 with no error.
+- If lost offsets directly precede the result of a timestamp lookup, the first of them is returned instead.
 - On a topic with delivery.mode=scheduled, records are hidden from consumers until their timestamp. LATEST then returns
   the first hidden offset (the delivery watermark), but timestamp lookups can return later offsets. Finding the delivery
   watermark may require a log scan. A partition whose scan times out gets REQUEST_TIMED_OUT.
@@ -224,7 +225,12 @@ class ListOffsetsApi:
             except LogClosed:
                 continue  # a segment was renamed, replaced or deleted during the search
             if partition.is_leader and not partition.is_deleted:
-                return result if result is not None and result[1] < max_offset else NOT_FOUND
+                found = result if result is not None and result[1] < max_offset else NOT_FOUND
+                # Lost records just before the result may have matched, so the consumer must get their error.
+                for lost in reversed(partition.log.lost_offsets()) if entry.timestamp >= 0 else ():
+                    if lost.start < (max_offset if found is NOT_FOUND else found[1]) <= lost.stop:
+                        found = entry.timestamp, lost.start, partition.log.epoch_for_offset(lost.start)
+                return found
         raise LogClosed(f"{topic}-{entry.partition_index} was modified during every search attempt")
 
     def _handle_error(self, failure: Exception, context: RequestContext) -> ErrorCode:

@@ -381,6 +381,14 @@ async def test_damage_is_an_error_and_is_reported_until_it_is_deleted(
     assert not tiered.stats.damaged_segments
 
 
+async def test_a_broker_without_its_lease_reports_no_loss(
+    tiered: TieredHost, consumer: Consumer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    del tiered.store.objects[data_range(fill(tiered, tiered.create("t"))[1]).key]
+    monkeypatch.setattr(type(tiered.host.hosting), "has_lease", lambda _: False)
+    assert await fetch_error(tiered, consumer, 4) == ErrorCode.NOT_LEADER_OR_FOLLOWER
+
+
 @pytest.mark.parametrize(("damage", "kept"), [("object", []), ("index", []), ("hole", []), ("chunk", [6, 7])])
 @pytest.mark.parametrize("segment_count", [2, 3])
 async def test_an_accepted_loss_skips_only_unreadable_records(
