@@ -32,6 +32,7 @@ from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.constants import LONG_MAX
 from odradek.storage.env.clock import Clock, monotonic_ms
+from odradek.storage.env.sectors import BadSector
 from odradek.storage.errors import LogClosed, StorageFailure
 from odradek.storage.log.bad_sectors import create_read_failure
 
@@ -149,8 +150,8 @@ class DeliverySearcher:
                 return False  # the disk is stalled
             except LogClosed:
                 continue  # a segment file was renamed meanwhile
-            if outcome.unreadable_path is not None:  # after the check, searches skip the damage
-                partition.fail_log_dir(create_read_failure(outcome.unreadable_path))
+            if isinstance(outcome.error, BadSector):  # after the check, searches skip the damage
+                partition.fail_log_dir(create_read_failure(outcome.error.filename))
             if delivery.apply_search_result(search, outcome):
                 attempts_left = MAX_SEARCH_ATTEMPTS  # progress was made
                 partition.wake_waiters()

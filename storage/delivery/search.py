@@ -25,7 +25,6 @@ from odradek.storage.delivery.timestamp_scan import (
     scan_until_pending,
 )
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.env.sectors import BadSector
 from odradek.storage.errors import CorruptIndex, LogClosed
 from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.log_file import LogFile
@@ -40,10 +39,6 @@ Capturing the state of each segment blocks the event loop for 1-2 µs.
 """
 
 
-def _get_unreadable_path(error: Exception | None) -> str | None:
-    return error.filename if isinstance(error, BadSector) else None
-
-
 class PendingSearchResult(NamedTuple):
     """The result of a search. All batches below `offset` are due."""
 
@@ -52,9 +47,7 @@ class PendingSearchResult(NamedTuple):
     """Timestamp of the pending batch at `offset`, or None if the search did not find one."""
     cursor: tuple[LogSegment, int] | None
     """Segment and file position at which the search stopped, if known."""
-    error_message: str | None
-    unreadable_path: str | None = None
-    """The file, if the error is a bad sector."""
+    error: Exception | None
     """Set if the search stopped at unreadable data."""
 
 
@@ -106,7 +99,7 @@ class PendingBatchSearch:
         try:
             for index, snapshot in enumerate(self._log_snapshot.segment_snapshots):
                 result = self._search_segment(index, snapshot, max(result.offset, snapshot.base_offset))
-                if result.pending_timestamp is not None or result.error_message is not None:
+                if result.pending_timestamp is not None or result.error is not None:
                     break
         except FileNotFoundError as error:
             raise LogClosed(f"{self._log_snapshot.path}: {error}") from error
@@ -138,15 +131,8 @@ class PendingBatchSearch:
         except FileNotFoundError:
             raise
         except (OSError, CorruptBatch) as error:
-            return PendingSearchResult(offset, None, None, str(error), _get_unreadable_path(error))
-        error_message = None if scan.failure is None else str(scan.failure)
-        return PendingSearchResult(
-            scan.next_offset,
-            scan.pending_timestamp,
-            (segment, scan.position),
-            error_message,
-            _get_unreadable_path(scan.failure),
-        )
+            return PendingSearchResult(offset, None, None, error)
+        return PendingSearchResult(scan.next_offset, scan.pending_timestamp, (segment, scan.position), scan.failure)
 
     def _check_time_index(
         self, file: LogFile, snapshot: SegmentSnapshot, end_offset: int

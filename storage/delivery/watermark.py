@@ -340,10 +340,10 @@ class DeliveryTracker:
             self.watermark, self.pending_timestamp = result.offset, result.pending_timestamp
             self._pending_since_ms = search.now_ms
             self._cache_watermark_position()
-            if result.error_message is None:
+            if result.error is None:
                 self.has_read_error = False
             else:
-                self._record_failure(result.error_message)
+                self._record_failure(str(result.error))
         return self.watermark > previous_watermark
 
     # --- appends ---

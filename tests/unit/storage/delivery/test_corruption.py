@@ -113,7 +113,7 @@ def test_batches_before_read_error_are_released(open_scheduled_log, reopen_sched
     fs.inject_fault("read", tmp_path, ".log", code=errno.EIO, skip_count=2)
     before = log.delivery.watermark
     result = log.delivery.plan_search(DUE + UNCERTAINTY_MS).run()
-    assert before < result.offset < MAX_STEPS and result.error_message is not None
+    assert before < result.offset < MAX_STEPS and result.error is not None
 
 
 def visible_end(log: PartitionLog) -> int:
