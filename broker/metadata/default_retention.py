@@ -10,7 +10,6 @@ from collections.abc import Iterable, Mapping
 
 from odradek.broker.metadata.image import BROKER_RESOURCE, DEFAULT_RETENTION_RESOURCE, MetadataImage
 from odradek.broker.metadata.snapshot import config_records
-from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.config.errors import InvalidConfig
 from odradek.config.keys import TOPIC_KEYS
 from odradek.config.resolver import ConfigResolver
@@ -19,6 +18,7 @@ from odradek.config.sources import SourcedValue
 DEFAULT_RETENTION = (DEFAULT_RETENTION_RESOURCE, "")
 """Maps node ids to retention times in milliseconds."""
 _TOPIC_KEY, _BROKER_KEY = "retention.ms", "log.retention.ms"
+_ENABLE_KEY = "odradek.log.retention.enable"
 
 
 def with_longest_retention(static: ConfigResolver, node_id: int, stored: Mapping[str, str]) -> ConfigResolver:
@@ -40,16 +40,18 @@ def check_default_retention(image: MetadataImage, static: ConfigResolver, node_i
     if (
         longest == default
         or _is_set(static)
+        or not static.get(_ENABLE_KEY)
         or is_dynamic
         or any(stored.get(other) == str(longest) for other in others)
     ):
         return
     for topic in image.topics_by_name:
-        if topic not in INTERNAL_TOPICS and _TOPIC_KEY not in image.topic_config(topic):
+        configs = image.topic_config(topic)
+        if _TOPIC_KEY not in configs and "delete" in configs.get("cleanup.policy", "delete"):
             raise InvalidConfig(
                 f"this data has been kept with {_BROKER_KEY}={longest}, but the config sets no retention, so the "
                 f"records of topics such as {topic} would be deleted after seven days; set {_BROKER_KEY}={longest} to "
-                "keep them, or log.retention.hours=168 to delete them"
+                "keep them, or start once with --override log.retention.hours=168 to delete them"
             )
 
 
@@ -61,6 +63,8 @@ def forget_default_retention(image: MetadataImage, node_id: int) -> Iterable[obj
 
 def store_default_retention(image: MetadataImage, static: ConfigResolver, node_id: int) -> list[object]:
     """Return the metadata records that store this broker's default retention, and drop those of removed brokers."""
+    if not static.get(_ENABLE_KEY):  # the check was skipped, so it still needs the stored times
+        return []
     stored = image.configs.get(DEFAULT_RETENTION, {})
     values: dict[str, str | None] = dict.fromkeys(sorted(stored.keys() - _find_other_brokers(image, node_id)))
     if _is_set(static):

@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from tests.support.clients.admin import describe_configs
 from tests.support.clients.raw_client import eventually
 from tests.support.formats import batches
 
@@ -28,13 +29,16 @@ def test_broker_does_not_start_without_its_longer_retention(broker_factory, key,
     assert broker.wait(timeout_s=20) == 1
     assert "log.retention.hours=168" in broker.log_tail() and "orders" in broker.log_tail()
 
-    broker.properties[key] = value
-    broker.start()
-    with broker.connect() as client:
-        assert len(batches.parse_records(client.fetch_all("orders"))) == 1
-    broker.stop()
+    for safe_key, safe_value in ((key, value), ("odradek.log.retention.enable", "false")):
+        broker.properties[safe_key] = safe_value
+        broker.start()
+        with broker.connect() as client:
+            assert len(batches.parse_records(client.fetch_all("orders"))) == 1
+        broker.stop()
+        del broker.properties[safe_key]
+    broker.launch()
+    assert broker.wait(timeout_s=20) == 1
 
-    del broker.properties[key]
     broker.properties["log.retention.hours"] = "168"
     broker.start()
     with broker.connect() as client:
@@ -43,3 +47,16 @@ def test_broker_does_not_start_without_its_longer_retention(broker_factory, key,
 
     del broker.properties["log.retention.hours"]
     broker.start()
+
+
+def test_broker_starts_if_no_topic_uses_the_default_retention(broker_factory):
+    broker = broker_factory({"log.retention.ms": "-1"})
+    with broker.connect() as client:
+        client.create_topic("compacted", cleanup_policy="compact")
+        client.create_topic("own", retention_ms="-1")
+    broker.stop()
+    del broker.properties["log.retention.ms"]
+    broker.start()
+    with broker.connect() as client:
+        client.create_topic("new")
+        assert describe_configs(client, "new", "retention.ms")["retention.ms"][0] == str(7 * DAY_MS)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from odradek._platform import usable_cpu_count
 from odradek.broker.cluster.catalog.packs import PlannedSegment
 from odradek.broker.cluster.startup import describe_topic_defaults
+from odradek.broker.metadata.default_retention import DEFAULT_RETENTION
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import metadata_log_path
@@ -184,7 +185,8 @@ class SourceNode:
 
     def find_own_topic_defaults(self, other: ConfigResolver) -> list[str]:
         """Return `key=value` for the topic defaults that a broker with the `other` config lacks. Requires `read`."""
-        shared = describe_topic_defaults(DynamicBrokerConfig(other, TOOL_NODE_ID).resolver(self.image))
+        image = replace(self.image, configs={**self.image.configs, DEFAULT_RETENTION: {}})  # the first broker drops it
+        shared = describe_topic_defaults(DynamicBrokerConfig(other, TOOL_NODE_ID).resolver(image))
         own = describe_topic_defaults(self._dynamic_config.resolver(self.image))
         return [setting for setting in own if setting not in shared]
 

@@ -1,5 +1,6 @@
 """A cluster applies the longest default retention of its brokers."""
 
+from tests.integration.cluster.test_migration import migrate
 from tests.integration.test_default_retention import DAY_MS, QUICK_CHECKS, append_old_record
 from tests.support.clients.admin import describe_configs
 from tests.support.clients.raw_client import eventually
@@ -27,3 +28,10 @@ def test_retention_does_not_depend_on_the_leader(cluster_factory):
     assert retention_days() == 7
     with cluster.connect_to_leader("orders") as client:
         eventually(lambda: client.start_offset("orders") == 1)
+
+
+def test_import_names_the_default_retention_that_the_brokers_need(cluster_factory, broker_factory):
+    node = broker_factory({"log.retention.hours": "720"})
+    node.stop()
+    result = migrate("import", node, cluster_factory(size=1, start=False))
+    assert result.returncode == 0 and f" retention.ms={30 * DAY_MS}" in result.stdout + result.stderr
