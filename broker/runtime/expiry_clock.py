@@ -59,7 +59,7 @@ class ExpiryClock:
             self._trusted_origin_ms = origin_ms
         return min(now_ms, self._trusted_origin_ms + uptime_ms)
 
-    def is_ignoring_step(self) -> bool:
-        """Return whether the wall clock is ahead after a step that has not yet persisted."""
+    def get_ignored_step_ms(self) -> int:
+        """Return how far the wall clock is ahead after a step that has not yet persisted, or 0."""
         self.now_ms()
-        return self._latest_origin_ms > self._trusted_origin_ms
+        return max(0, self._latest_origin_ms - self._trusted_origin_ms)

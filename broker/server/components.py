@@ -325,6 +325,7 @@ class MaintenanceComponents:
             ),
             start_child=partial(runtime.environment.start_cleaner, partial(executors.run, Pool.DEDICATED)),
             after_pass=self.retention.delete_old_segments,
+            get_ignored_step_ms=runtime.expiry_clock.get_ignored_step_ms,
         )
         self.disk_budget = DiskBudgetManager(
             fs=storage.fs,

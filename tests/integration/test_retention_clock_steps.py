@@ -13,6 +13,7 @@ from tests.support.clients.groups import RawClassicMember, find_coordinator
 from tests.support.clients.offsets import fetch_committed
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.clients.transactional_producer import RawProducer
+from tests.support.faults.disk import wait_until_cleaned
 from tests.support.formats import batches
 from tests.support.harnesses.clocks import ShiftedClock, now_ms
 
@@ -81,3 +82,20 @@ def test_a_brief_step_deletes_nothing_but_a_month_of_downtime_does(
         for topic in TOPICS:
             client.wait_for_topic(topic, 1)
         eventually(lambda: not list_survivors(client))
+
+
+def test_a_tombstone_that_is_cleaned_during_a_step_gets_its_whole_retention(
+    tmp_path: Path, broker_factory: BrokerFactory
+) -> None:
+    """A virtual machine that was paused sees a step, which persists."""
+    clock = ShiftedClock(tmp_path / "clock")
+    broker = broker_factory({"log.cleaner.backoff.ms": "50"}, environment=clock.environment)
+    clock.set(MONTH_S)
+    started_ms = clock.now_ms()
+    with broker.connect() as client:
+        client.create_topic("t", cleanup_policy="compact", segment_ms="1", delete_retention_ms="60000")
+        for delay_ms in (0, 10):
+            client.append("t", batches.build([batches.Record(None, b"key", timestamp=started_ms + delay_ms)]))
+        wait_until_cleaned(broker, "t", 1)
+        tombstone = batches.parse(client.fetch_all("t"))[0]
+    assert tombstone.base_timestamp >= started_ms + 60_000  # the delete horizon

@@ -72,6 +72,7 @@ class LogCleaner:
 
     Args:
         after_pass: Called with the partition after each successful pass.
+        get_ignored_step_ms: Returns how far the wall clock is ahead of `clock`.
     """
 
     def __init__(
@@ -85,6 +86,7 @@ class LogCleaner:
         config: Callable[[], CleanerConfig],
         start_child: CleanerWorkerFactory,
         after_pass: AfterPassCallback,
+        get_ignored_step_ms: Callable[[], int] = lambda: 0,
     ) -> None:
         self._logs = logs
         self._partitions = partitions
@@ -93,6 +95,7 @@ class LogCleaner:
         self._config = config
         self._start_child = start_child
         self._after_pass = after_pass
+        self._get_ignored_step_ms = get_ignored_step_ms
         self._tasks = TaskOwner("cleaner")
         self._last_scan_ms = -1
         self._scan_requested = asyncio.Event()
@@ -357,7 +360,9 @@ class LogCleaner:
     def _start_pass(self, log: PartitionLog, dirty_range: DirtyRange, config: CleanerConfig) -> None:
         task = log.compaction.create_task(dirty_range, now_ms=self._clock.now_ms(), cleaner_config=config)
         if task is not None:
-            self._spawn_pass(log, task, dirty_range)
+            # New delete horizons follow the wall clock. Otherwise they would have passed once its step is confirmed.
+            retention_ms = task.delete_retention_ms + self._get_ignored_step_ms()
+            self._spawn_pass(log, task._replace(delete_retention_ms=retention_ms), dirty_range)
 
     def _spawn_pass(self, log: PartitionLog, task: CleaningTask, dirty_range: DirtyRange) -> CleaningPass:
         if (budget := log.disk.budget) is not None:  # it leaves room for one group of this size

@@ -49,7 +49,7 @@ class StoreMaintenance:
 
     async def _collect_garbage(self) -> None:
         await self._clock.wait_until_confirmed()  # PostgreSQL's clock measures the deletion delay
-        if not self._expiry_clock.is_ignoring_step():  # otherwise both clocks have jumped
+        if not self._expiry_clock.get_ignored_step_ms():  # otherwise both clocks have jumped
             await self.collector.run_once()
 
 

@@ -29,4 +29,4 @@ def test_steps(steps: list[tuple[int, int, int]]) -> None:
     for elapsed_ms, wall.wall_offset_ms, expected_ms in steps:
         wall.wall_ms += elapsed_ms
         assert clock.now_ms() == wall.wall_ms + expected_ms
-        assert clock.is_ignoring_step() == (expected_ms < wall.wall_offset_ms)
+        assert clock.get_ignored_step_ms() == wall.wall_offset_ms - expected_ms
