@@ -353,8 +353,8 @@ class SingleNodeHosting:
     def _mark_stray_logs(self, image: MetadataImage) -> None:
         """Add the `-stray` suffix to logs of deleted or recreated topics, keeping their files for the operator.
 
-        Such a log remains if the broker crashes after committing a topic deletion but before renaming the partition
-        directory. It would prevent the creation of a topic with the same name. Source: KAFKA-16234.
+        Such a log would prevent the creation of a topic with the same name (KAFKA-16234). If a crash has interrupted
+        the deletion of its topic, the log is deleted instead.
         """
 
         def is_in_metadata(tp: TopicPartition, topic_id: bytes | None) -> bool:

@@ -10,6 +10,7 @@ import pytest
 
 from tests.integration.cluster.test_backup import URL_KEY, append, assert_startup_fails, read, run
 from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.checkers.history.nemesis import ReplicatedPostgres
 from tests.support.clients.raw_client import eventually
 from tests.support.services.postgres import Postgres, find_program
 
@@ -55,6 +56,19 @@ def test_a_loaded_dump_is_refused_until_it_is_restored(servers: ExitStack, clust
         cluster.start()
     assert len(table_oids) == 1
     assert read(cluster, "t") == [b"in the dump"]
+
+
+def test_brokers_start_on_a_promoted_standby(servers: ExitStack, cluster_factory: ClusterFactory) -> None:
+    pair = ReplicatedPostgres(servers)
+    cluster = cluster_factory(PROPERTIES, size=1, postgres=pair.primary)
+    cluster.create_topic("t")
+    append(cluster, "t", "before the promotion")
+    assert cluster[1].stop() == 0
+    pair.promote()
+    pair.rebuild_standby()
+    move_to(cluster, pair.primary)
+    cluster.start()
+    assert read(cluster, "t") == [b"before the promotion"]
 
 
 @pytest.mark.full

@@ -19,6 +19,7 @@ from confluent_kafka.admin import AdminClient
 from odradek._properties import parse_properties
 from odradek.broker.tools.installation import certificates
 from odradek.broker.web.console.readers.diagnosis import CACHE_NS
+from odradek.storage.env.mounts import is_memory_file_system
 from tests.integration.installation.conftest import Server
 from tests.support.brokers.process import BrokerFactory, BrokerProcess
 from tests.support.checkers.guides import Terminal
@@ -52,6 +53,8 @@ def find_faults(result: CommandResult) -> dict[str, str]:
 
 
 def test_an_installation_passes_until_a_topic_leaves_the_journal(server: Server) -> None:
+    if is_memory_file_system(server.directory.stat().st_dev):
+        pytest.skip("the temporary directory is on tmpfs, which is not durable")
     server.run("backup", "create", "backup.tar")
     assert not find_faults(server.run("status", "--json"))
     assert f"{server.directory}/data has " in server.run("status").out
@@ -232,6 +235,10 @@ def test_other_files_that_fill_the_disk_get_one_forecast(broker_factory: BrokerF
     url = f"http://127.0.0.1:{broker.http_port}"
     checks = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)["checks"]
     [disk] = [
-        each for each in checks if str(broker.data_directory) in each["detail"] and "stalled" not in each["detail"]
+        each
+        for each in checks
+        if str(broker.data_directory) in each["detail"]
+        and "stalled" not in each["detail"]
+        and each["name"] != "durable"
     ]
     assert disk["level"] == "warning" and "Full in 2" in disk["detail"] and disk["nextStep"]
