@@ -371,8 +371,8 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         (),
         PatternValidator(r"[0-9]{1,10}:[0-9]{1,19}-[0-9]{1,19}", "partition:first-last,..."),
-        "The offsets that consumers skip if their records are lost. At any other lost offset, a fetch fails. Intact "
-        "records are never skipped. `odradek status` prints the value to set. Odradek-specific.",
+        "The offsets that consumers skip if their records are lost. At any other lost offset, a fetch fails. "
+        "Readable records are never skipped. `odradek status` prints the value to set. Odradek-specific.",
         internal=True,
     ),
     topic_key(
