@@ -98,6 +98,14 @@ def test_delay_needs_a_scheduled_topic(unique: str, exists: bool):
     eventually(lambda: [record["value"] for record in export(unique)] == ["now"])
 
 
+def test_later_record_does_not_delay_the_earlier_lines(unique: str):
+    run(f"topics create {unique} -c delivery.mode=scheduled")
+    now_ms = time.time_ns() // 10**6
+    lines = (json.dumps({"value": str(delay), "timestamp": now_ms + delay}) + "\n" for delay in (0, 300, 600_000))
+    run(f"produce {unique} --json", "".join(lines))
+    eventually(lambda: [record["value"] for record in export(unique)] == ["0", "300"])
+
+
 def test_user_who_may_not_describe_configs_can_send_only_current_records(unique: str):
     config = {"authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer"}
     with EmbeddedBroker({**config, "allow.everyone.if.no.acl.found": True}) as broker:

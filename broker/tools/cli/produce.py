@@ -114,6 +114,11 @@ class TargetTopic:
             f"alter {self._topic} -c retention.ms=-1` to keep old records, or add --reset-timestamps"
         )
 
+    def may_delay(self, timestamp_ms: int) -> bool:
+        """Return whether the topic may hold back a record, and with it the other records of its batch."""
+        may_be_scheduled = self._configs is None or self._configs.get("delivery.mode") == "scheduled"
+        return may_be_scheduled and timestamp_ms > self._config.now_ms()
+
     @cached_property
     def _configs(self) -> dict[str, str] | None:
         return self._describe(self._config.max_block_s)  # this broker may not know a new topic yet
@@ -558,6 +563,8 @@ def _send_with_overrides(
     """Send a record after applying --key, --header, --delay-ms and --partition."""
     if timestamp_ms is not None and options.delay_ms is None:
         target.check_retained(timestamp_ms, line_number)
+        if target.may_delay(timestamp_ms):
+            producer.flush()
     if options.partition is not None:
         partition = None if options.partition == ANY_PARTITION else options.partition
     producer.send(
