@@ -84,8 +84,10 @@ class LogScrubber:
             for check in partition.log.plan_checks(lambda segment: is_repeat or not segment.is_trusted):
                 try:
                     await run_check(check, partial(self._run_step, disk, check, self._config.scrub_bytes_per_second))
-                except StorageFailure as failure:  # a bad sector that no client needs must not stop the directory
+                except StorageFailure as failure:  # a segment that no client needs must not stop a single node
                     logger.error("cannot check segment partition=%s reason=%s", partition.tp, failure)
+                    if partition.log.config.is_cache:
+                        self._partitions.handle_storage_failure(failure)
                 checked_bytes += check.checked_bytes
                 partition.wake_waiters()
         if checked_bytes:

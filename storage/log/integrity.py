@@ -231,13 +231,15 @@ class SegmentCheck:
         """Record the result of the completed steps. Replaces damaged indexes, but never fsyncs.
 
         Raises:
-            StorageFailure: A write failed.
+            StorageFailure: A write failed, or a cluster's cache is damaged. The cluster has an intact copy.
         """
         if self.is_valid():
             self._state.with_storage_errors("check", self._apply)
 
     def _apply(self) -> None:
         state, segment = self._state, self._segment
+        if state.config.is_cache and any(damage.size and _is_loss(damage) for damage in self._damage):
+            raise StorageFailure(f"the cached segment {segment.log.path} is damaged", segment.log.path)
         record_damage(state, segment, [damage for damage in self._damage if damage.restored is None])
         if self._gap and state.reports_gaps and self._gap not in state.gaps:
             state.gaps += (self._gap,)

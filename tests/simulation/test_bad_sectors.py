@@ -1,4 +1,4 @@
-"""A single node whose disk cannot read some blocks, which may become readable again."""
+"""Brokers whose disks cannot read some blocks, which may become readable again."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.background import scrubber
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import Client
 from tests.simulation.node import Node
@@ -94,3 +95,27 @@ def test_only_the_batches_in_a_bad_sector_are_lost_and_only_while_it_lasts(
 def test_unreadable_indexes_do_not_disturb_applications(simulate: Callable[..., Result]) -> None:
     options = Options(cluster_size=0, workloads=["model"], faults=["unreadable-indexes"], duration_s=20)
     simulate(lambda simulation: Scenario(simulation, options).run())
+
+
+@pytest.mark.external
+def test_a_cluster_discards_a_cache_with_a_bad_sector(
+    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scrubber, "PASS_INTERVAL_MS", 1000)
+
+    async def scenario(simulation: Simulation) -> None:
+        simulation.create_cluster({"log.initial.task.delay.ms": "0"}, size=1)
+        [node], client = simulation.nodes, Client(simulation, "reader")
+        await simulation.start_nodes()
+        await client.create_topic("t", 1, {"segment.bytes": 1 << 20})
+        ledger = Ledger(simulation, ("t", 0))
+        for _ in range(COUNT):
+            await ledger.append([Record(bytes(30_000), timestamp=simulation.now_ms())])
+        disk, path = list_segments(node)[0]
+        disk.break_sector(str(path), PAGE_BYTES)
+        await asyncio.sleep(10)
+        if not node.is_running:
+            await simulation.start_nodes()
+        assert not await find_unreadable(ledger, client)
+
+    simulate(scenario)
