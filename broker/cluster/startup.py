@@ -166,7 +166,7 @@ async def log_differing_topic_defaults(
 ) -> None:
     """Publish this broker's topic defaults, and warn about each running broker that has other ones.
 
-    A topic's retention, for example, would depend on its leader. This is no error, so that rolling changes work.
+    A topic's size limit, for example, would depend on its leader. This is no error, so that rolling changes work.
 
     Args:
         writer: This broker's writer, which is registered.

@@ -96,6 +96,7 @@ async def test_concurrent_brokers_apply_each_migration_once(url: str, session: a
     await asyncio.gather(*(start_broker(url) for _ in range(3)))
     applied = await session.fetchval("SELECT array_agg(version ORDER BY version) FROM odradek.migrations")
     assert [FIRST_VERSION, *applied] == sorted(schema.MIGRATIONS)
+    assert not await schema.is_loaded_from_dump(session)
 
 
 async def test_migrations_keep_the_interface_of_every_version_that_may_join(session: asyncpg.Connection) -> None:
