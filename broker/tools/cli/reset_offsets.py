@@ -272,8 +272,10 @@ def show_resets(plans: ResetPlans, options: Namespace) -> None:
     elif options.export:
         first_column = 1 if len(options.group) == 1 else 0
         # The reader skips unquoted spaces at the start of a name.
-        quoting = csv.QUOTE_NONNUMERIC if any(group.startswith(" ") for group in plans) else csv.QUOTE_MINIMAL
-        writer = csv.writer(sys.stdout, lineterminator="\n", quoting=quoting)
+        is_quoted = any(group.startswith(" ") for group in plans)
+        writer = csv.writer(
+            sys.stdout, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC if is_quoted else csv.QUOTE_MINIMAL
+        )
         writer.writerows((group, *partition, offset)[first_column:] for group, partition, offset in rows)
         print_lines([""])
     else:
