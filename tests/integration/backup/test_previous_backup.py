@@ -22,6 +22,7 @@ from tests.support.clients.backups import BALLAST, back_up, fill_ballast, restor
 from tests.support.clients.offsets import commit
 from tests.support.clients.transactional_producer import RawProducer
 from tests.support.faults import mounts
+from tests.support.faults.disk import accept_loss
 from tests.support.faults.injected_disk import InjectedDisk
 from tests.support.formats import batches
 from tests.support.runner.prerequisites import skip_or_fail
@@ -102,6 +103,7 @@ def test_damage_is_reported_until_a_repair(broker: BrokerProcess, copy: BrokerPr
 
     assert "warning: Records are damaged in t-0 at offsets 8-12" in restore(new_path, copy)
     copy.start()
+    accept_loss(copy, "t")
     assert list_offsets(copy) == [*range(8), *range(13, BATCH_COUNT + 1)]
 
     broker.restart()
@@ -153,6 +155,7 @@ def test_unreadable_bytes_are_damage(
     assert f"t-0 at offsets {lost[0]}-{lost[-1]}" in fail_backup(broker, path)
     restore(path, copy)
     copy.start()
+    accept_loss(copy, "t")
     assert list_offsets(copy) == [offset for offset in range(BATCH_COUNT + 1) if offset not in lost]
 
 
@@ -186,6 +189,7 @@ def test_damaged_end_of_a_log_is_not_mistaken_for_a_torn_write(
     assert "t-0 at offsets 4-4" in fail_backup(broker, path)
     restore(path, copy)
     copy.start()
+    accept_loss(copy, "t")
     with copy.connect() as client:
         assert tiered.append_numbered(client, "t", 1) == 5
         assert tiered.read_numbered(client, "t", lost=[4]) == range(6)
