@@ -10,7 +10,7 @@
   <properties>
     <kafka.version>4.4.0</kafka.version>
     <!-- The 4.4.0 builds of these two artifacts cannot be resolved everywhere. -->
-    <connectors.version>4.3.1</connectors.version>
+    <connectors.version>4.3.2</connectors.version>
     <!-- Before 4.4, LocalTieredStorage was in the jar with the classifier "test", which every release has. -->
     <storage.classifier>test-fixtures</storage.classifier>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
@@ -66,7 +66,7 @@
       <plugin>
         <groupId>org.apache.maven.plugins</groupId>
         <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
+        <version>3.11.0</version>
       </plugin>
     </plugins>
   </build>
