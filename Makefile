@@ -16,7 +16,7 @@ TOOLCHAIN_STAMP := $(VENV)/.toolchain-checked
 COLLECTION_STAMP := $(VENV)/.tests-collected
 CLASSPATH := build/jvm-classpath.txt
 # The jars of the previous Kafka release, which must be able to run on directories at its feature levels.
-PREVIOUS_KAFKA_VERSION := 4.3.1
+PREVIOUS_KAFKA_VERSION := 4.3.2
 PREVIOUS_CLASSPATH := build/jvm-classpath-previous.txt
 REGISTRY_CLASSPATH := build/jvm-classpath-registry.txt
 FLINK_CLASSPATH := build/jvm-classpath-flink.txt
@@ -31,15 +31,16 @@ KUBERNETES_VERSION := 1.34.3
 KUBERNETES_STAMP := build/kubernetes/.installed-$(KUBERNETES_VERSION)
 ACTIONLINT_VERSION := 1.7.12
 ACTIONLINT_STAMP := build/actionlint/.installed-$(ACTIONLINT_VERSION)
+# The emulated test also covers the oldest supported Python.
 ARM64_PYTHON_VERSION := 3.11
 ARM64_PYTHON_STAMP := build/arm64-python/.installed-$(ARM64_PYTHON_VERSION)
 NEWEST_PYTHON_VERSION := 3.15
 NEWEST_PYTHON_STAMP := build/newest-python/.installed-$(NEWEST_PYTHON_VERSION)
-NODE_VERSION := 24
+NODE_VERSION := 26
 NODE_STAMP := build/node/.installed-$(NODE_VERSION)
 COMPOSE_VERSION := 5.5.1
 COMPOSE_STAMP := build/compose/.installed-$(COMPOSE_VERSION)
-UV_VERSION := 0.13.15
+UV_VERSION := 0.14.1
 UV := build/uv-$(UV_VERSION)/bin/uv
 LOWEST_VENV := build/lowest
 LOWEST_STAMP := $(LOWEST_VENV)/.installed
@@ -401,11 +402,11 @@ RDKAFKA_MODULE := github.com/confluentinc/confluent-kafka-go/v2@v2.14.1
 require = @command -v $(1) >/dev/null || { echo "$(1) not found: the load generators need $(2)" >&2; exit 1; }
 
 build/bench/loadgen: $(wildcard $(LOADGEN)/*.go $(LOADGEN)/go.*)
-	$(call require,go,Go 1.26 or newer)
+	$(call require,go,Go 1.27 or newer)
 	CGO_ENABLED=0 go build -C $(LOADGEN) -o $(CURDIR)/$@ .
 
 build/bench/rdkafka-produce: $(LOADGEN)/rdkafka/produce.c
-	$(call require,go,Go 1.26 or newer)
+	$(call require,go,Go 1.27 or newer)
 	$(call require,$(CC),a C compiler)
 	@mkdir -p $(@D)
 	go mod download $(RDKAFKA_MODULE)

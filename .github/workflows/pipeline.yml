@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: ${{ inputs.full && 360 || 90 }}
     # .ci/run installs Debian packages, mounts file systems and builds the image.
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       # Podman needs the host's cgroups, and a /tmp that is not on OverlayFS. The crash tests and the simulator store their
       # data in /dev/shm, which has only 64 MB by default.
       options: --privileged --init --cgroupns=host --volume /tmp --shm-size=4g

@@ -22,7 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         runner: [macos-15, ubuntu-24.04-arm]
-        python: ["3.13", "3.15"]
+        python: ["3.11", "3.15"]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 20
     steps:
