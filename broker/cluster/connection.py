@@ -199,9 +199,10 @@ class DatabaseConnection:
         self, query: str, *arguments: object, timeout_s: float = DEFAULT_TIMEOUT_S, transfer_s: float = 0.0
     ) -> list[Row]:
         """Return the rows of one attempt at `query` with `arguments`. Raises like `run`."""
-        return await self.run(
+        rows: list[Row] = await self.run(
             lambda session: session.fetch(query, *arguments), timeout_s=timeout_s, transfer_s=transfer_s
         )
+        return rows
 
     async def fetch(self, query: str, *arguments: object, timeout_s: float = DEFAULT_TIMEOUT_S) -> list[Row]:
         """Like `fetch_once`, but repeat the idempotent `query` until its outcome is known."""

@@ -69,7 +69,7 @@ def delay(call, is_sync=lambda fd: True):
 
 
 os.fsync, os.fdatasync = delay(os.fsync), delay(os.fdatasync)
-os.pwritev = delay(os.pwritev, lambda fd, buffers, position, flags=0: flags & os.RWF_DSYNC)
+os.pwritev = delay(os.pwritev, lambda fd, buffers, position, flags=0: flags)  # only RWF_DSYNC is used
 """
 
 

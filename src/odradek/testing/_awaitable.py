@@ -28,7 +28,8 @@ def awaitable(method: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[
     """Return a method that runs the target's method of the same name in a thread."""
 
     async def call(self: AsyncView, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return await run_in_thread(getattr(self._target, method.__name__), *args, **kwargs)
+        bound: Callable[P, R] = getattr(self._target, method.__name__)
+        return await run_in_thread(bound, *args, **kwargs)
 
     wraps(method)(call)
     return call

@@ -4,6 +4,7 @@ import os
 import time
 from pathlib import Path
 
+from odradek._platform import is_resident
 from tests.bench.harness import process
 from tests.bench.kafka import produce
 from tests.bench.kafka.session import Session
@@ -53,19 +54,11 @@ def _drop_from_page_cache(path: Path) -> None:
 
         def try_evict() -> bool:
             os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
-            return not size or not _is_resident(file, size // 2)
+            return not size or not is_resident(file, size // 2, 1)
 
         eventually(try_evict, timeout_s=5.0, interval_s=0.05, what=f"page cache eviction of {path}")
     finally:
         os.close(file)
-
-
-def _is_resident(file: int, position: int) -> bool:
-    try:
-        os.preadv(file, [bytearray(1)], position, os.RWF_NOWAIT)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def groups(session: Session, name: str) -> None:

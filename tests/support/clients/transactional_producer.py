@@ -145,9 +145,9 @@ class RawProducer:
         """
         if version >= 3:
             member = {"generation_id": -1, "member_id": "", "group_instance_id": None} | member
+            member["generation_id_or_member_epoch"] = member.pop("generation_id")
         field, keys = "name", {topic: topic for topic, _, _ in offsets}
         if version >= 6:
-            member["generation_id_or_member_epoch"] = member.pop("generation_id")
             field, keys = "topic_id", {topic: self.client.topic(topic).topic_id for topic in keys}
         names = {key: topic for topic, key in keys.items()}
         response = self.client.request(

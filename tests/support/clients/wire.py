@@ -2,8 +2,7 @@
 
 kio supplies only the field tables. Serialization happens here, so that tests can send invalid input (unknown tags,
 illegal nulls) and detect errors that a lenient decoder hides (trailing bytes, undefined or unordered tags).
-Versions that are newer than kio use the field tables of Odradek's declarations, which the differential tests verify by
-decoding Kafka's responses with them.
+Requests that kio lacks, such as those for mirrors, use the field tables of Odradek's declarations.
 
 Field names are Kafka's, in snake case. A uuid is 16 bytes, times are integer milliseconds (names end in ``_ms``),
 records are bytes and structs are :class:`Struct`. An omitted field gets its schema default, or otherwise null if it is

@@ -84,8 +84,8 @@ class InjectedDisk:
         self.path.with_suffix(".nosync").touch()
 
 
-def _with_faults(name: str, root: str) -> Callable[..., Any]:
-    real_call = getattr(os, name)
+def _with_faults(module: object, name: str, root: str) -> Callable[..., Any]:
+    real_call = getattr(module, name)
 
     def is_active(fault: str) -> bool:
         return os.access(f"{root}.{fault}", os.F_OK)
@@ -112,7 +112,7 @@ def _with_faults(name: str, root: str) -> Callable[..., Any]:
                 if fnmatch(path, os.readlink(f"{root}.trigger")):
                     Path(f"{root}.frozen").touch()
             while is_active("frozen") or (is_sync(args) and path.endswith(".journal") and is_active("held")):
-                if name == "preadv" and len(args) > 3:  # RWF_NOWAIT
+                if name == "_read_nowait":
                     raise BlockingIOError
                 time.sleep(0.005)
             if name == "pread" and os.access(f"{root}.noread", os.F_OK, follow_symlinks=False):
@@ -129,7 +129,11 @@ def _with_faults(name: str, root: str) -> Callable[..., Any]:
 if __name__ == "__main__":
     assert "odradek.storage.env.posix" not in sys.modules
     for call_name in (*ALLOCATING_CALLS, *OTHER_CALLS):
-        setattr(os, call_name, _with_faults(call_name, sys.argv[1]))
+        setattr(os, call_name, _with_faults(os, call_name, sys.argv[1]))
+
+    from odradek import _platform
+
+    _platform._read_nowait = _with_faults(_platform, "_read_nowait", sys.argv[1])
 
     from odradek.broker.tools.cli import main
 

@@ -49,6 +49,7 @@ BLOCK_BYTES = 4096
 MIB = 1 << 20
 MIN_XFS_BYTES = 300 * MIB
 
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 0x1, 0x2
 _ADD_SEALS, _SEAL_GROW, _SEAL_WRITE = 1033, 0x4, 0x8
 _SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, 2  # the same for ext4 and XFS
 _LOOP_MAJOR, _LOOP_GET_STATUS64, _LOOP_INFO_BYTES = 7, 0x4C05, 232
@@ -386,7 +387,7 @@ def unavailable_reason(fs_type: str = "ext4") -> str:
 
 
 def _create_memfd(size_bytes: int) -> int:
-    image = os.memfd_create("disk", os.MFD_ALLOW_SEALING | os.MFD_CLOEXEC)
+    image = _call_libc("memfd_create", b"disk", _MFD_CLOEXEC | _MFD_ALLOW_SEALING)  # conda's Python lacks it
     os.ftruncate(image, size_bytes)
     return image
 
@@ -398,7 +399,8 @@ def _copy_memfd(image: int) -> int:
         while True:
             position = os.lseek(image, position, os.SEEK_DATA)
             size = os.lseek(image, position, os.SEEK_HOLE) - position
-            position += os.copy_file_range(image, copy, size, position, position)
+            os.lseek(copy, position, os.SEEK_SET)
+            position += os.sendfile(copy, image, position, size)
     except OSError as error:
         if error.errno != errno.ENXIO:  # no more data
             raise
@@ -422,6 +424,7 @@ def _run(*command: str) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
-def _call_libc(function: str, *arguments: object) -> None:
-    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
+def _call_libc(function: str, *arguments: object) -> int:
+    if (result := getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments)) < 0:
         raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
+    return result

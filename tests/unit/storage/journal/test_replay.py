@@ -222,4 +222,4 @@ def test_a_replayed_log_is_synced_again_only_if_recovery_removes_a_stale_file(di
         # The rewrite also syncs the surviving segment twice, and the directory once.
         assert [synced.count(path) for path in sorted(directory.glob("t-0/*.log"))] == [3, 1, 1]
         assert synced.count(directory / "t-0") == (3 if stale_file else 2)
-        assert synced.count(directory) == 2  # for the partition directories, and for the deleted journal
+        assert synced.count(directory) == 3  # for the partition directories, the journal and first-flushes
