@@ -203,9 +203,20 @@ def _parse_jks(data: bytes, password: str | None, key_password: str | None) -> t
         chain = [load_der_x509_certificate(encoded) for _, encoded in entry.cert_chain]
         trusted.append(chain[0])
         if key_password is not None:
-            entry.decrypt(key_password)
-            entries.append(KeyEntry(_parse_der_key(entry.pkey_pkcs8, None), chain))
+            entries.append(KeyEntry(_parse_der_key(_decrypt_jks_key(entry, key_password), None), chain))
     return entries, trusted
+
+
+def _decrypt_jks_key(entry: Any, password: str) -> bytes:
+    """Return a key as PKCS #8. `entry.decrypt` needs the algorithm's parameters, which Java 25 omits from JKS files."""
+    from jks.sun_crypto import jks_pkey_decrypt
+    from pyasn1.codec.der.decoder import decode
+
+    if entry.store_type == "jks":
+        key_info, _ = decode(entry._encrypted)  # noqa: SLF001
+        return bytes(jks_pkey_decrypt(bytes(key_info[1]), password))
+    entry.decrypt(password)
+    return bytes(entry.pkey_pkcs8)
 
 
 def _parse_pkcs12(data: bytes, password: str | None) -> tuple[list[KeyEntry], list[Certificate]]:

@@ -84,7 +84,6 @@ def test_a_keystore_used_as_truststore_does_not_trust_its_issuers(tmp_path):
     assert load_truststore(config) == [SERVER.certificate]
 
 
-@pytest.mark.full
 @pytest.mark.jvm
 @pytest.mark.parametrize(("store_type", "key_password"), [("JKS", "key-secret"), ("PKCS12", PASSWORD)])
 def test_stores_from_openssl_and_keytool_load(tmp_path, store_type, key_password):
