@@ -160,7 +160,8 @@ def _parse_partition_data(
             next_offset = max(next_offset, header.next_offset)
     except RecordsError as error:
         if not records:  # otherwise the next fetch starts at this batch and reports it
-            raise ClientError(f"{partition} cannot be read at offset {next_offset}: {error}") from error
+            advice = "If `odradek status` shows no damage, restart the broker, which then checks its segments."
+            raise ClientError(f"{partition} cannot be read at offset {next_offset}: {error}. {advice}") from error
     return CompletedFetch(partition, records, next_offset, 0)
 
 

@@ -123,6 +123,12 @@ def record_from_json(
     return ParsedRecord(parse_data("key"), parse_data("value"), headers, timestamp, partition)
 
 
+def is_original(document: dict[str, Any], field: str, data: object) -> bool:
+    """Return whether `data` is the decoded key or value that a document had before any edit."""
+    checksum: object = document[f"{field}Original"].get("checksum")
+    return checksum == _checksum(document | {field: data}, field)
+
+
 def bytes_to_json(data: bytes | None) -> Any:
     """Return the JSON form of a key, value or header value."""
     if data is None:

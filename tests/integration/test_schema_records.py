@@ -184,6 +184,22 @@ def test_undecodable_records_are_printed_as_bytes(broker: EmbeddedBroker, unique
             broker.decode(value.encode())
 
 
+@pytest.mark.parametrize("is_id_taken", [True, False])
+@pytest.mark.parametrize("name", ["Zoë", "edited"])
+def test_copy_to_another_registry_needs_the_schema(user_file: str, is_id_taken: bool, name: str):
+    with EmbeddedBroker(schema_registry=True) as source, EmbeddedBroker(schema_registry=True) as target:
+        schema_id = source.register_schema("users-value", USER)
+        if is_id_taken:
+            other = USER | {"fields": [{"name": "city", "type": "string"}]}
+            assert target.register_schema("other", other) == schema_id
+        source.produce_values("users", VALUE)
+        line = consume(source, "users", "--json").out.replace("Zoë", name)
+        result = produce(target, "users", line, "--json")
+        assert result.returncode == 1 and "--value-schema FILE" in result.stderr
+        assert produce(target, "users", line, "--json", "--value-schema", user_file).returncode == 0
+        assert target.read_values("users") == [{"name": name}]
+
+
 def test_group_skips_no_record_while_the_registry_is_down(broker: EmbeddedBroker, unique: str):
     broker.register_schema(f"{unique}-value", USER)
     broker.produce_values(unique, VALUE)

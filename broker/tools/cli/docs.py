@@ -47,11 +47,13 @@ odradek consume orders -e --json | odradek produce orders-copy --json
 
 This preserves keys, values, headers, timestamps and, if the target has enough of them, partitions. It copies what a
 `read_committed` consumer sees, and names any open transaction at which it ends. To add aborted and open
-transactions, pass `--isolation-level read_uncommitted`.
+transactions, pass `--isolation-level read_uncommitted`. A target with `message.timestamp.type=LogAppendTime`
+sets its own timestamps.
 
 `produce` stops at the first record that is older than the target's `retention.ms`. Raise that setting, or pass
 `--reset-timestamps`. Without the `DescribeConfigs` permission on the topic, `produce` refuses records that are older
-than seven days, and `--delay-ms`.
+than seven days, and `--delay-ms`. After any error, the earlier lines stay written. To avoid duplicates, skip them or
+empty the target before you repeat the command.
 
 In your own input, only `value` is required:
 

@@ -21,7 +21,7 @@ import sys
 from argparse import SUPPRESS, Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from odradek._files import FileContentError, check_encoding
 from odradek._json import parse_json
@@ -29,7 +29,14 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import raise_for_error
 from odradek.broker.client.producer import Headers, ProducerRecord, TopicProducer, TopicProducerConfig
-from odradek.broker.client.record_json import DATA_FIELDS, ParsedRecord, record_from_json
+from odradek.broker.client.record_json import (
+    DATA_FIELDS,
+    ParsedRecord,
+    bytes_from_json,
+    headers_from_json,
+    is_original,
+    record_from_json,
+)
 from odradek.broker.client.requests import ACKS_ALL, TOPIC_RESOURCE, build_describe_configs
 from odradek.broker.client.retention import find_max_age_ms
 from odradek.broker.schemas.formats.framing import find_schema
@@ -266,6 +273,7 @@ class JsonMessageReader:
         self._explicit_fields = [field for field in DATA_FIELDS if getattr(options, f"{field}_schema")]
         # The default subject is looked up on first use, because a copy of existing records does not need it.
         self._encoders = create_encoders(parser, options, codec) if self._explicit_fields else None
+        self._checked_ids: set[str] = set()
         self.line_number = 0
 
     def read_records(self, lines: list[bytes]) -> Iterator[ParsedRecord]:
@@ -274,7 +282,10 @@ class JsonMessageReader:
             self.line_number += 1
             try:
                 if line.strip():
-                    yield record_from_json(parse_json(line), self._encode, self._explicit_fields, self._reencode)
+                    document = parse_json(line)
+                    if self._codec and isinstance(document, dict):
+                        self._check_schema_ids(self._codec, document)
+                    yield record_from_json(document, self._encode, self._explicit_fields, self._reencode)
             except (ValueError, RecursionError, SchemaError) as error:
                 reason = (
                     f"not JSON ({error.msg}: column {error.colno})"
@@ -282,6 +293,24 @@ class JsonMessageReader:
                     else format_reason(error)
                 )
                 raise CommandError(f"Invalid record on line number {self.line_number}: {reason}") from None
+
+    def _check_schema_ids(self, codec: SchemaCodec, document: dict[str, Any]) -> None:
+        """Raise ValueError if the registry decodes the first record of a schema id differently than its source did."""
+        for field in DATA_FIELDS:
+            schema_id, original = document.get(f"{field}SchemaId"), document.get(f"{field}Original")
+            if not isinstance(original, dict) or field in self._explicit_fields or str(schema_id) in self._checked_ids:
+                continue
+            stored = bytes_from_json({"base64": original.get("base64")})
+            if item := find_schema(field, stored, headers_from_json(document.get("headers"))):
+                [text] = codec.decode([item])
+                if not isinstance(text, bytes) or not is_original(
+                    document | {f"{field}SchemaId": item.schema_id}, field, parse_json(text)
+                ):
+                    raise ValueError(
+                        f"schema id {item.schema_id} is unknown or stands for another schema in this registry; "
+                        f"pass --{field}-schema FILE to encode the records for it"
+                    )
+                self._checked_ids.add(str(item.schema_id))
 
     def _reencode(
         self, field: str, schema_id: object, original: bytes | None, headers: Headers, text: bytes

@@ -256,7 +256,9 @@ def _parse_row(row: list[str], column_counts: tuple[int, ...], group_ids: list[s
     topic, partition, offset = (cell.strip() for cell in row[-3:])
     for name, cell in (("partition", partition), ("offset", offset)):
         if not re.fullmatch("-?[0-9]{1,19}", cell):
-            raise ValueError(f"the {name} {cell[:80]!r} is not a whole number")
+            raise ValueError(
+                f"the {name} {cell[:80]!r} is not a whole number; the columns are {','.join(CSV_COLUMNS[-len(row) :])}"
+            )
     group_id = row[0] if len(row) == 4 else group_ids[0]
     if group_id not in group_ids and group_id.strip() in group_ids:  # the line would be ignored
         raise ValueError(f"the group {group_id[:80]!r} has extra whitespace")
