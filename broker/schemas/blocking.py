@@ -50,10 +50,14 @@ class SchemaCodec:
         """End the schema process."""
         self._process.close()
 
-    def encode(self, schema_id: int, json_text: bytes, message_name: str = "") -> bytes:
+    def encode(
+        self, schema_id: int, json_text: bytes, message_name: str = "", *, truncate_times: bool = False
+    ) -> bytes:
         """Return a key or value in the wire format, or raise SchemaError. See `ParsedSchema.encode`."""
         source = self.get_source(schema_id)
-        return add_header(schema_id, self._process.run(operations.encode, source, json_text, message_name))
+        return add_header(
+            schema_id, self._process.run(operations.encode, source, json_text, message_name, truncate_times)
+        )
 
     def encode_like(self, item: Encoded, json_text: bytes) -> bytes:
         """Encode edited JSON with the schema, message type and framing of its original, or raise SchemaError."""

@@ -22,6 +22,7 @@ from odradek.broker.schemas.formats.text import dump_json
 from odradek.protocol.stored.schema_registry import encode_json
 
 if TYPE_CHECKING:
+    from odradek.broker.schemas.formats.avro import AvroSchema
     from odradek.broker.schemas.formats.protobuf import ProtobufSchema
 
 
@@ -114,9 +115,12 @@ def reencode(source: SchemaSource, payload: bytes, json_text: bytes) -> bytes:
     return schema.encode(value, schema.read_message_name(payload))
 
 
-def encode(source: SchemaSource, json_text: bytes, message_name: str = "") -> bytes:
+def encode(source: SchemaSource, json_text: bytes, message_name: str = "", truncate_times: bool = False) -> bytes:
     """Convert JSON to the bytes that follow the schema id. See `ParsedSchema.encode`."""
-    return _parse(source).encode(_parse_value(json_text), message_name)
+    schema, value = _parse(source), _parse_value(json_text)
+    if source.schema_type == AVRO:
+        return cast("AvroSchema", schema).encode(value, truncate_times=truncate_times)
+    return schema.encode(value, message_name)
 
 
 def _parse_value(json_text: bytes) -> Any:

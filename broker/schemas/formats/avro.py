@@ -83,10 +83,10 @@ class AvroSchema:
         """Return no name, because the schema has one root type."""
         return ""
 
-    def encode(self, value: Any, message_name: str = "") -> bytes:
-        """See `ParsedSchema.encode`."""
+    def encode(self, value: Any, message_name: str = "", *, truncate_times: bool = False) -> bytes:
+        """See `ParsedSchema.encode` and `encode_value`."""
         with report_as(InvalidValue):
-            return encode_value(self._schema, value)
+            return encode_value(self._schema, value, truncate_times=truncate_times)
 
 
 class _FullNames(Names):

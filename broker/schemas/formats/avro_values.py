@@ -59,10 +59,10 @@ def decode_value(schema: Schema, payload: bytes) -> Any:
     return value
 
 
-def encode_value(schema: Schema, value: Any) -> bytes:
-    """Reverse `decode_value`."""
+def encode_value(schema: Schema, value: Any, *, truncate_times: bool = False) -> bytes:
+    """Reverse `decode_value`. A time that is more precise than its type is rejected, unless it may be truncated."""
     stream = BytesIO()
-    _Writer(stream).write(schema, value, "")
+    _Writer(stream, truncate_times=truncate_times).write(schema, value, "")
     return _parse_bytes(schema, value) if schema.type == "bytes" else stream.getvalue()
 
 
@@ -146,10 +146,11 @@ class _Reader:
 class _Writer:
     """Writes JSON values. With `is_default`, they have neither union wrappers nor the notation of logical types."""
 
-    def __init__(self, stream: BytesIO, *, is_default: bool = False) -> None:
+    def __init__(self, stream: BytesIO, *, is_default: bool = False, truncate_times: bool = False) -> None:
         self._stream = stream
         self._encoder: Any = BinaryEncoder(stream)  # type: ignore[no-untyped-call]
         self._is_default = is_default
+        self._truncate_times = truncate_times
 
     def write(self, schema: Any, value: Any, path: str) -> None:
         try:
@@ -177,7 +178,7 @@ class _Writer:
             case "int" | "long", ExactFloat(text="-0"):
                 encoder.write_long(0)
             case "int" | "long", str() if not self._is_default:
-                encoder.write_long(_parse_time(schema, value, path))
+                encoder.write_long(_parse_time(schema, value, path, truncate=self._truncate_times))
             case "float" | "double", int() | float() | "NaN" | "Infinity" | "-Infinity":
                 is_double = schema.type == "double"
                 number = float(value) if self._is_default else fit_float(value, path, is_double=is_double)
@@ -268,7 +269,7 @@ def _format_time(schema: Any, number: int) -> int | str:
     return text if logical_type.startswith("local-") else f"{text}Z"
 
 
-def _parse_time(schema: Any, text: str, path: str) -> int:
+def _parse_time(schema: Any, text: str, path: str, *, truncate: bool) -> int:
     logical_type = str(schema.get_prop("logicalType"))
     if logical_type == "date":
         moment = datetime.combine(date.fromisoformat(text), time())
@@ -282,7 +283,8 @@ def _parse_time(schema: Any, text: str, path: str) -> int:
     if not unit or moment.tzinfo:
         raise ValueError
     count, remainder = divmod(moment - _EPOCH, unit)
-    if remainder or re.search(r"[.,]\d{6}0*[1-9]", text):  # fromisoformat drops the digits after the sixth
+    # fromisoformat drops the digits after the sixth.
+    if (remainder and not truncate) or re.search(r"[.,]\d{6}0*[1-9]", text):
         raise InvalidValue(f"{path or '/'}: {text} is more precise than a {logical_type}")
     return count
 

@@ -80,10 +80,9 @@ class SchemaHelper:
         if isinstance(schema, str):
             schema = run_blocking(self._codec.client.get_version(schema)).id
         encoder = json.JSONEncoder(default=partial(_to_json, self._codec.get_source(schema).schema_type))
-        return [
-            None if value is None else self._codec.encode(schema, serialize_json(value, encoder).encode(), message_name)
-            for value in values
-        ]
+        # A datetime always has microseconds, which Avro's libraries drop for a field of milliseconds.
+        encode = partial(self._codec.encode, schema, message_name=message_name, truncate_times=True)
+        return [None if value is None else encode(serialize_json(value, encoder).encode()) for value in values]
 
     @_report_errors()
     def decode(self, records: Sequence[Record]) -> list[Any]:
