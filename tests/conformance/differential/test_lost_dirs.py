@@ -210,17 +210,15 @@ def change_topics(broker: BrokerProcess, client: RawClient) -> dict[str, Any]:
 
 
 def probe_after_recovery(broker: BrokerProcess, client: RawClient) -> dict[str, Any]:
-    """Collect partition state, stray logs and duplicate logs after the directory is restored."""
+    """Collect partition state and duplicate logs after the directory is restored."""
     eventually(lambda: all(client.list_offset("t", -1, index).error_code == 0 for index in range(PARTITIONS)))
     for partition in range(PARTITIONS):
         group = group_for_partition(partition)
         eventually(lambda group=group: commit(client, group) == 0)
     healthy, lost = healthy_and_failing_dirs(broker)
-    strays = sorted(path.name.rpartition("-")[2] for path in lost.glob("gone-*"))
     in_healthy_dir = {path.name for path in healthy.iterdir() if path.name.startswith(("t-", "gone-", "new-"))}
     in_failed_dir = {path.name for path in lost.iterdir() if path.name.startswith(("t-", "gone-", "new-"))}
     return {
-        "strays": strays,
         "duplicates": sorted(in_healthy_dir & in_failed_dir),
         "ends": [client.end_offset("gone", index) for index in range(PARTITIONS)],
         "partitions": {
@@ -264,7 +262,10 @@ def test_directory_fails_at_runtime(pair: BrokerPair) -> None:
         lost.with_suffix(".away").rename(lost)
         broker.start()
     observed = pair.assert_same(probe_after_recovery)
-    assert observed["strays"] == ["stray"] * 2
+    # Kafka keeps the logs of the deleted topic as strays, and Odradek completes the deletion.
+    ours, kafka = (healthy_and_failing_dirs(broker)[1] for broker in pair.brokers)
+    assert [path.name.rpartition("-")[2] for path in kafka.glob("gone-*")] == ["stray"] * 2
+    eventually(lambda: not list(ours.glob("gone-*")))
     assert observed["duplicates"] == []
 
 
@@ -317,5 +318,8 @@ def test_directory_offline_at_startup(pair: BrokerPair) -> None:
         renamed_dirs[broker].rename(lost)
         broker.start()
     observed = pair.assert_same(probe_after_recovery)
-    assert observed["strays"] == ["stray"] * 2
+    # Kafka keeps the logs of the deleted topic as strays, and Odradek completes the deletion.
+    ours, kafka = (healthy_and_failing_dirs(broker)[1] for broker in pair.brokers)
+    assert [path.name.rpartition("-")[2] for path in kafka.glob("gone-*")] == ["stray"] * 2
+    eventually(lambda: not list(ours.glob("gone-*")))
     assert observed["duplicates"] == []

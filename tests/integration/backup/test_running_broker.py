@@ -88,7 +88,10 @@ def test_files_of_the_cut_outlast_all_maintenance(broker_factory: BrokerFactory,
             assert list_retained_files(broker)
             backup.finish(tmp_path / "backup.tar")
     assert not list(home.glob("__backup*"))
-    restore(tmp_path / "backup.tar", copy := broker_factory({"log.cleaner.enable": "false"}, start=False))
+    restore(
+        tmp_path / "backup.tar",
+        copy := broker_factory({"log.cleaner.enable": "false", "log.retention.ms": "-1"}, start=False),
+    )
     copy.start()
     with copy.connect() as client:
         assert {topic: client.fetch_all(topic) for topic in expected} == expected

@@ -311,7 +311,7 @@ class ExactlyOnceWorkload(GroupWorkload):
             sent_s = self.simulation.now_s
             fields = {
                 "group_id": self.name,
-                "generation_id": member.epoch,
+                "generation_id_or_member_epoch": member.epoch,
                 "member_id": member.member_id,
                 "group_instance_id": member.instance_id,
                 "topics": self._offsets.to_topics(commit),

@@ -28,8 +28,10 @@ def _archive_options() -> tuple[str, ...]:
     return (f"-XX:SharedArchiveFile={ARCHIVE_FILE}", "-Xlog:disable") if ARCHIVE_FILE.exists() else ()
 
 
+# Without these, the JVM writes warnings about the compression libraries into a tool's output.
+NATIVE_OPTIONS = ("--enable-native-access=ALL-UNNAMED", "--sun-misc-unsafe-memory-access=allow")
 # Short-lived JVMs start fastest with a small heap, only the C1 compiler, and class data sharing.
-QUICK_OPTIONS = ("-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xshare:auto", *_archive_options())
+QUICK_OPTIONS = ("-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xshare:auto", *NATIVE_OPTIONS, *_archive_options())
 TOOL_OPTIONS = ("-Xmx256m", *QUICK_OPTIONS)
 QUIET = ("-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-Dlog4j2.level=OFF")
 
