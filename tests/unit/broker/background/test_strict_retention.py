@@ -107,6 +107,7 @@ async def test_producers_wait_for_a_sync_that_delays_deletion(harness: Harness) 
     admission = harness.partition.admission
     for _ in range(2):
         await asyncio.wait_for(admission.wait_for_append_capacity(), 60)
+        await asyncio.sleep(0)  # the empty queue is removed in the next iteration
         while admission.has_append_capacity:  # no sync completes meanwhile
             harness.write(20_000)
             assert sum(each.size for each in harness.log.log_segments(harness.log.log_start_offset)) < 1.3 * MIB

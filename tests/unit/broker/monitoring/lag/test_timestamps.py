@@ -132,16 +132,16 @@ async def test_history_gives_estimate_while_lookup_is_pending(
     harness.advance_seconds(10)
     harness.produce("t")
     monkeypatch.setattr(monitor_module, "LOOKUP_TIMEOUT_SECONDS", 0)
-    resume, run = asyncio.Event(), Executors.run
+    assert harness.monitor._timestamp_cache is not None
+    resume, run = asyncio.Event(), harness.monitor._timestamp_cache._run_io
 
     async def run_when_resumed(*arguments: Any, **disks: Disk) -> Any:
         await resume.wait()
         return await run(*arguments, **disks)
 
-    monkeypatch.setattr(Executors, "run", run_when_resumed)
+    monkeypatch.setattr(harness.monitor._timestamp_cache, "_run_io", run_when_resumed)
     assert await harness.time_lags() == {("g", "t", "0"): 5.0}
     resume.set()
-    assert harness.monitor._timestamp_cache is not None
     await harness.monitor._timestamp_cache.wait_for_lookups(5)
     assert await harness.time_lags() == {("g", "t", "0"): 0.0}
 
