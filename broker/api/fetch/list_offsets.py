@@ -228,7 +228,7 @@ class ListOffsetsApi:
                 found = result if result is not None and result[1] < max_offset else NOT_FOUND
                 # Lost records just before the result may have matched, so the consumer must get their error.
                 for lost in reversed(partition.log.lost_offsets()) if entry.timestamp >= 0 else ():
-                    if lost.start < (max_offset if found is NOT_FOUND else found[1]) <= lost.stop:
+                    if lost.start < (max_offset if found == NOT_FOUND else found[1]) <= lost.stop:
                         found = entry.timestamp, lost.start, partition.log.epoch_for_offset(lost.start)
                 return found
         raise LogClosed(f"{topic}-{entry.partition_index} was modified during every search attempt")
