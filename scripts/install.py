@@ -177,6 +177,7 @@ def build_version(sources: Path, version: Path, base_python: str, *, is_pure: bo
         Path("/proc/self/oom_score_adj").write_text("1000")
     with step(f"installing the dependencies in {version}"):
         run(sources, base_python, "-m", "venv", version)
+        run(sources, "chmod", "-R", "go-w", version)  # venv copies the modes of the interpreter's scripts
         run(sources, *pip_install, "--requirement=requirements/runtime.lock")
     with step("installing Odradek"):
         run(sources, *pip_install, build(sources, "wheel", python, ODRADEK_PURE="1"))
