@@ -197,7 +197,10 @@ def test_copy_to_another_registry_needs_the_schema(user_file: str, is_id_taken: 
         result = produce(target, "users", line, "--json")
         assert result.returncode == 1 and "--value-schema FILE" in result.stderr
         assert produce(target, "users", line, "--json", "--value-schema", user_file).returncode == 0
-        assert target.read_values("users") == [{"name": name}]
+        new_id = target.register_schema("users-value", USER)
+        edits = [json.loads(line) | edit for edit in ({"valueSchemaId": new_id}, {"value": None})]
+        assert produce(target, "users", "\n".join(map(json.dumps, edits)), "--json").returncode == 0
+        assert target.read_values("users") == [{"name": name}, {"name": name}, None]
 
 
 def test_group_skips_no_record_while_the_registry_is_down(broker: EmbeddedBroker, unique: str):

@@ -298,19 +298,20 @@ class JsonMessageReader:
         """Raise ValueError if the registry decodes the first record of a schema id differently than its source did."""
         for field in DATA_FIELDS:
             schema_id, original = document.get(f"{field}SchemaId"), document.get(f"{field}Original")
-            if not isinstance(original, dict) or field in self._explicit_fields or str(schema_id) in self._checked_ids:
+            if str(schema_id) in self._checked_ids or field in self._explicit_fields or not isinstance(original, dict):
                 continue
             stored = bytes_from_json({"base64": original.get("base64")})
-            if item := find_schema(field, stored, headers_from_json(document.get("headers"))):
-                [text] = codec.decode([item])
-                if not isinstance(text, bytes) or not is_original(
-                    document | {f"{field}SchemaId": item.schema_id}, field, parse_json(text)
-                ):
-                    raise ValueError(
-                        f"schema id {item.schema_id} is unknown or stands for another schema in this registry; "
-                        f"pass --{field}-schema FILE to encode the records for it"
-                    )
-                self._checked_ids.add(str(item.schema_id))
+            item = find_schema(field, stored, headers_from_json(document.get("headers")))
+            if item is None or item.schema_id != schema_id or document.get(field) is None:
+                continue  # the line has been edited to use another schema, or none
+            [text] = codec.decode([item])
+            if not isinstance(text, bytes) or not is_original(document, field, parse_json(text)):
+                reason = format_reason(text) if isinstance(text, SchemaError) else "it stands for another schema"
+                raise ValueError(
+                    f"cannot use schema id {schema_id} with this registry: {reason}. Pass --{field}-schema FILE to "
+                    "encode the records again, or omit --schema-registry to copy their bytes"
+                )
+            self._checked_ids.add(str(schema_id))
 
     def _reencode(
         self, field: str, schema_id: object, original: bytes | None, headers: Headers, text: bytes
