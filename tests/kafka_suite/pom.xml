@@ -49,8 +49,8 @@
     <dependency><groupId>org.bouncycastle</groupId><artifactId>bcpkix-jdk18on</artifactId><version>1.87</version></dependency>
     <dependency><groupId>org.bitbucket.b_c</groupId><artifactId>jose4j</artifactId><version>0.9.7</version></dependency>
     <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>1.7.36</version></dependency>
-    <!-- Rewrites Kafka's server classes; see ServerPatcher.java -->
     <dependency><groupId>org.objenesis</groupId><artifactId>objenesis</artifactId><version>3.5</version></dependency>
+    <!-- Rewrites Kafka's server classes; see ServerPatcher.java -->
     <dependency><groupId>org.javassist</groupId><artifactId>javassist</artifactId><version>3.33.0-GA</version></dependency>
   </dependencies>
 

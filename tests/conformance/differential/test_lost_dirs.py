@@ -227,6 +227,13 @@ def probe_after_recovery(broker: BrokerProcess, client: RawClient) -> dict[str, 
     }
 
 
+def check_deleted_logs(pair: BrokerPair) -> None:
+    """Kafka keeps the logs of the deleted topic as strays, and Odradek completes the deletion."""
+    ours, kafka = (healthy_and_failing_dirs(broker)[1] for broker in pair.brokers)
+    assert [path.name.rpartition("-")[2] for path in kafka.glob("gone-*")] == ["stray"] * 2
+    eventually(lambda: not list(ours.glob("gone-*")))
+
+
 def test_directory_fails_at_runtime(pair: BrokerPair) -> None:
     def fail(broker: BrokerProcess, client: RawClient) -> dict[str, Any]:
         fill(broker, client)
@@ -262,10 +269,7 @@ def test_directory_fails_at_runtime(pair: BrokerPair) -> None:
         lost.with_suffix(".away").rename(lost)
         broker.start()
     observed = pair.assert_same(probe_after_recovery)
-    # Kafka keeps the logs of the deleted topic as strays, and Odradek completes the deletion.
-    ours, kafka = (healthy_and_failing_dirs(broker)[1] for broker in pair.brokers)
-    assert [path.name.rpartition("-")[2] for path in kafka.glob("gone-*")] == ["stray"] * 2
-    eventually(lambda: not list(ours.glob("gone-*")))
+    check_deleted_logs(pair)
     assert observed["duplicates"] == []
 
 
@@ -318,8 +322,5 @@ def test_directory_offline_at_startup(pair: BrokerPair) -> None:
         renamed_dirs[broker].rename(lost)
         broker.start()
     observed = pair.assert_same(probe_after_recovery)
-    # Kafka keeps the logs of the deleted topic as strays, and Odradek completes the deletion.
-    ours, kafka = (healthy_and_failing_dirs(broker)[1] for broker in pair.brokers)
-    assert [path.name.rpartition("-")[2] for path in kafka.glob("gone-*")] == ["stray"] * 2
-    eventually(lambda: not list(ours.glob("gone-*")))
+    check_deleted_logs(pair)
     assert observed["duplicates"] == []
