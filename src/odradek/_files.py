@@ -5,9 +5,13 @@ from __future__ import annotations
 import errno
 import os
 import re
-from pathlib import Path
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from odradek import _platform
+
+if TYPE_CHECKING:  # an idle broker does not need to load pathlib
+    from pathlib import Path
 
 MAX_SETTINGS_BYTES = 1 << 20  # properties, passwords, tokens and other settings
 MAX_DOCUMENT_BYTES = 16 << 20  # plans, offsets, schemas, certificates and keys
@@ -97,7 +101,8 @@ def write_file(path: Path, text: str, mode: int = 0o600, *, owner: os.stat_resul
                 _platform.fsync(descriptor)
             os.replace(temporary_path, path)
         finally:
-            Path(temporary_path).unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                os.unlink(temporary_path)
         sync_directory(path.parent)
     except OSError as error:
         raise OSError(error.errno, error.strerror, str(path)) from None
