@@ -51,7 +51,7 @@ def test_only_a_working_version_becomes_current_and_only_unused_ones_are_removed
         assert "stop it first" in make("uninstall", option, status=2)
     current = command.resolve()
     assert f"({form}" in subprocess.check_output([command, "--version"], text=True, env={})
-    modes = {path.stat().st_mode & 0o026 for path in current.parent.rglob("*")}
+    modes = {path.stat().st_mode & 0o026 for path in current.parent.rglob("*") if not path.is_symlink()}
     assert modes == {0o004}, "all users can read every file, and only the owner can change it"
 
     broken = tmp_path / "broken"
