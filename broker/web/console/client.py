@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Mapping
 from functools import partial
 from math import ceil
 from typing import Any
 
+from odradek.broker.admin.client import GetResults
+from odradek.broker.admin.errors import OperationError
 from odradek.broker.api.forwarding import ForwardingError
 from odradek.broker.client.connection_state import decode_response, encode_request
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
@@ -112,6 +114,38 @@ class ConsoleClient:
         response = await run(partial(decode_response, message.API_KEY, api_version, frame))
         self._throttles.add(throttle_key, getattr(response, "throttle_time_ms", 0))
         return response
+
+    async def send_change(
+        self,
+        action: str,
+        message: Any,
+        get_results: GetResults,
+        *,
+        details: Mapping[str, str],
+        node_id: int | None = None,
+    ) -> Any:
+        """See `AdminClient`. The result is logged and counted.
+
+        Raises:
+            OperationError: There was no response.
+            QuotaExceeded: The request was not sent.
+        """
+        outcome = "NO_RESPONSE"
+        try:
+            response = await self.request(message, node_id=node_id)
+            outcome = ErrorCode.for_code(next((r.error_code for r in get_results(response) if r.error_code), 0)).name
+            return response
+        except QuotaExceeded:
+            outcome = ErrorCode.THROTTLING_QUOTA_EXCEEDED.name
+            raise
+        except HttpError as error:
+            raise OperationError(
+                f"No response: {error}. The action may still take effect, so check before you retry."
+            ) from None
+        finally:
+            self._components.audit.record_console_action(
+                action, principal=self._user.principal, host=self._user.host, error=outcome, details=details
+            )
 
     def find_leader(self, topic: str, partition: int) -> int:
         """Return the node id of a partition's leader.

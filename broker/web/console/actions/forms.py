@@ -9,10 +9,12 @@ from urllib.parse import urlencode
 
 from tornado.httputil import HTTPInputError, parse_body_arguments
 
+from odradek.broker.admin.errors import EXPLANATIONS, OperationError, check_results
+from odradek.broker.admin.errors import describe_error as describe_error
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.security.acl import CLUSTER_RESOURCE_NAME, TOPIC_DESCRIBE, AclOperation, Permission, ResourceType
-from odradek.broker.web.console.client import UNAVAILABLE, QuotaExceeded
+from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import encode_path_segment
 from odradek.broker.web.policy import FORBIDDEN, NO_DATA_ACCESS_REASON
@@ -26,24 +28,9 @@ INT32_MAX, INT64_MAX = 2**31 - 1, 2**63 - 1
 MAX_NAME_LENGTH = 4096
 """Limit on a name or setting, well below the 32767 bytes of a protocol string."""
 
-_EXPLANATIONS = {
-    ErrorCode.UNKNOWN_MEMBER_ID: "The group has active members. Stop all of its consumers, then apply again.",
-    ErrorCode.NON_EMPTY_GROUP: "The group has active members. Stop all of its consumers, then apply again.",
-    ErrorCode.TOPIC_AUTHORIZATION_FAILED: "Your ACLs do not allow this on the topic.",
-    ErrorCode.GROUP_AUTHORIZATION_FAILED: "Your ACLs do not allow this on the group.",
-    ErrorCode.CLUSTER_AUTHORIZATION_FAILED: "Your ACLs do not allow this on the cluster.",
-    ErrorCode.INCONSISTENT_TOPIC_ID: "The topic was deleted and created again after you opened this page.",
-    ErrorCode.REQUEST_TIMED_OUT: "The request timed out. It may still take effect, so check before you try again.",
-}
 
-
-class FormError(Exception):
+class FormError(OperationError):
     """A reason to show the form again, and the name of the field that caused it, if any."""
-
-    def __init__(self, message: str, field: str = "") -> None:
-        super().__init__(message)
-        self.message = message
-        self.field = field
 
 
 class Form(dict[str, str]):
@@ -104,7 +91,7 @@ async def handle_form(
     form: Form,
     submit: Callable[[], Awaitable[PageRenderers | HttpResponse]],
     template: str,
-    error: FormError | None = None,
+    error: OperationError | None = None,
     **variables: object,
 ) -> PageRenderers | HttpResponse:
     """Return the result of `submit` for a POST request. Otherwise, or if that fails, show the form.
@@ -115,7 +102,7 @@ async def handle_form(
     if page.request.method == "POST":
         try:
             return await submit()
-        except FormError as failure:
+        except OperationError as failure:
             error, status = failure.with_traceback(None), "422 Unprocessable Content"
         except HttpError as failure:
             error, status = FormError(f"The request failed: {failure}."), failure.status
@@ -146,25 +133,8 @@ async def send_action(
         FormError: The response has an error, or there was no response.
         QuotaExceeded: The request was not sent.
     """
-    outcome = "NO_RESPONSE"
-    try:
-        response = await page.client.request(request, node_id=node_id)
-        results = list(get_results(response))
-        failures = [result for result in results if result.error_code]
-        outcome = ErrorCode.for_code(failures[0].error_code).name if failures else ErrorCode.NONE.name
-    except QuotaExceeded:
-        outcome = ErrorCode.THROTTLING_QUOTA_EXCEEDED.name
-        raise
-    except HttpError as error:
-        raise FormError(f"No response: {error}. The action may still take effect, so check before you retry.") from None
-    finally:
-        page.components.audit.record_console_action(
-            action, principal=page.user.principal, host=page.user.host, error=outcome, details=details
-        )
-    if failures:
-        applied_count = len(results) - len(failures)
-        note = f" The other {applied_count} of {len(results)} partitions were changed." if applied_count else ""
-        raise FormError(describe_error(failures[0].error_code, getattr(failures[0], "error_message", None)) + note)
+    response = await page.client.send_change(action, request, get_results, details=details, node_id=node_id)
+    check_results(get_results(response))
     return response
 
 
@@ -176,12 +146,6 @@ async def send_lookup(page: PageContext, request: Any, permission: Permission) -
     if response.error_code:
         raise HttpError(UNAVAILABLE, describe_error(response.error_code, response.error_message))
     return response
-
-
-def describe_error(code: int, message: str | None = None) -> str:
-    """Explain an error code, using the response's error message if it has one."""
-    error = ErrorCode.for_code(code)
-    return f"{_EXPLANATIONS.get(error) or message or error.text} ({error.name})"
 
 
 def find_denial(page: PageContext, permission: Permission, name: str) -> str:
@@ -212,7 +176,7 @@ def require_topic(page: PageContext) -> TopicImage:
 def check_topic_id(form: Form, topic_id: bytes) -> None:
     """Raise FormError unless the form was opened for this topic, rather than for an earlier one with its name."""
     if form["topic_id"] != topic_id.hex():
-        raise FormError(f"{_EXPLANATIONS[ErrorCode.INCONSISTENT_TOPIC_ID]} Nothing was changed.")
+        raise FormError(f"{EXPLANATIONS[ErrorCode.INCONSISTENT_TOPIC_ID]} Nothing was changed.")
 
 
 def require_confirmation(form: Form) -> None:

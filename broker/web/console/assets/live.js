@@ -176,7 +176,8 @@ addEventListener("click", ({ target }) => {
     } catch {
       document.documentElement.classList.add("stale");
       const status = document.getElementById("refresh-error");
-      const message = " · Refresh failed.";
+      const message = "Refresh failed.";
+      status.hidden = false;
       // Screen readers announce every write to a live region.
       if (status.textContent !== message) status.textContent = message;
     }
