@@ -157,7 +157,7 @@ def test_error_gives_advice(line: str, advice: str):
         ("-g billing", ""),
         ("--last 3", "345"),
         ("--last 0", ""),
-        ("--since 6000", "5"),
+        ("--since 1970-01-01T00:00:06Z", "5"),
         ("--since 1970-01-01T00:00:04", "345"),
         ("--since 1h30m", ""),
         ("--since 99999d", "012345"),

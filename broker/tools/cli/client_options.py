@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import os
 import re
-from argparse import Namespace
-from collections.abc import Iterable, Iterator, Mapping
+from argparse import ArgumentTypeError, Namespace
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 from odradek.broker.client.client import ClusterClient, ControllerClient
@@ -171,6 +171,18 @@ def open_client(
     except ClientError as error:
         needs_file = "check security.protocol" in error.message and "security.protocol" not in properties
         raise CommandError(error.message + ("; see --command-config" if needs_file else "")) from error
+
+
+def as_option_type(parse: Callable[[str], int]) -> Callable[[str], int]:
+    """Adapt a parser of `admin.parsing` for use as the `type` of an option."""
+
+    def convert(text: str) -> int:
+        try:
+            return parse(text)
+        except ClientError as error:
+            raise ArgumentTypeError(error.message) from None
+
+    return convert
 
 
 def add_http_options(parser: CommandParser) -> None:

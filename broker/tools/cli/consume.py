@@ -20,6 +20,7 @@ from itertools import compress, repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek._json import parse_json
+from odradek.broker.admin.parsing import parse_integer, parse_time_ms
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.config import ClientConfig
@@ -40,17 +41,16 @@ from odradek.broker.client.requests import READ_COMMITTED, READ_UNCOMMITTED
 from odradek.broker.schemas.formats.framing import find_schema
 from odradek.broker.tools.cli.client_options import (
     add_connection_options,
+    as_option_type,
     load_command_properties,
     open_client,
     read_property_file,
 )
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.filter_options import MessageFilter, add_filter_options, create_filter
-from odradek.broker.tools.cli.options import CommandParser, has_option, parse_key_values, parse_non_negative_int
+from odradek.broker.tools.cli.options import CommandParser, has_option, parse_key_values
 from odradek.broker.tools.cli.output import format_names, print_warning, write_stdout_bytes
 from odradek.broker.tools.cli.schema_options import add_registry_option, format_reason, open_codec
-from odradek.broker.tools.cli.units import parse_short_duration_ms
-from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_ms
 from odradek.config.regex import InvalidRegularExpression, compile_pattern, quote_names
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import NO_TIMESTAMP
@@ -297,7 +297,12 @@ def build_parser() -> CommandParser:
         help="'earliest', 'latest', an offset, or -N for the last N records of each partition",
     )
     add("--last", type=int, metavar="N", help="start with the N newest records of all partitions together")
-    add("--since", metavar="TIME", help="start at an age such as 15m, an ISO 8601 time (UTC), or epoch milliseconds")
+    add(
+        "--since",
+        type=as_option_type(lambda text: parse_time_ms(text, now_ms=time.time_ns() // 1_000_000)),
+        metavar="TIME",
+        help="start at an age such as 15m, an ISO 8601 time (UTC), or epoch seconds or milliseconds",
+    )
     add("--exit-at-end", "-e", action="store_true", help="exit at the current end; starts at the beginning by default")
     add("--from-beginning", action="store_true", help="start at the earliest offset if there is no committed offset")
     add("--max-messages", "-n", type=int, metavar="N", help="exit after consuming N records")
@@ -381,13 +386,13 @@ def _resolve_group_id(parser: CommandParser, options: Namespace, properties: Map
 
 def _resolve_start_position(parser: CommandParser, options: Namespace, properties: Mapping[str, str]) -> StartPosition:
     if options.since is not None:
-        return StartPosition(EARLIEST, timestamp_ms=_parse_time_ms(parser, options.since))
+        return StartPosition(EARLIEST, timestamp_ms=options.since)
     if options.last is not None:
         count = min(abs(options.last), MAX_INT64)
         return StartPosition(EARLIEST, last_per_partition=count, last_total=count)
     if options.offset is not None and options.offset not in NAMED_OFFSETS:
-        number = parse_non_negative_int(options.offset.removeprefix("-"))
-        if number is None:
+        number = parse_integer(options.offset.removeprefix("-"))
+        if number is None or number < 0:
             parser.error(
                 f"The provided offset value '{options.offset}' is incorrect. Valid values are 'earliest', 'latest',"
                 " or a number. Use --since to start at a time, and -e to stop at the end"
@@ -407,17 +412,6 @@ def _resolve_start_position(parser: CommandParser, options: Namespace, propertie
         return StartPosition(parse_reset_strategy(reset_strategy))
     except ClientError as error:
         raise CommandError(error.message) from error
-
-
-def _parse_time_ms(parser: CommandParser, text: str) -> int:
-    """Convert the value of --since to epoch milliseconds."""
-    age_ms = parse_short_duration_ms(text.lower()) if text[:1].isdigit() else parse_iso_duration_ms(text)
-    if age_ms is not None:
-        return max(0, time.time_ns() // 1_000_000 - abs(age_ms))
-    time_ms = parse_non_negative_int(text) if text.isdecimal() else parse_iso_datetime_ms(text)
-    if time_ms is None or time_ms > MAX_INT64:
-        parser.error(f"Invalid time {text[:80]!r}: expected a value like 15m, 2025-03-01T14:30 or 1740839400000")
-    return max(0, time_ms)
 
 
 def _resolve_isolation_level(options: Namespace, properties: Mapping[str, str]) -> int:

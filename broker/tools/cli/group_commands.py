@@ -23,6 +23,7 @@ from odradek.broker.tools.cli.client_options import add_connection_options, open
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines
+from odradek.broker.tools.cli.reset_offsets import OFFSET_OPTION_TYPE
 
 Description = TypeVar("Description", ConsumerGroupDescription, StreamsGroupDescription)
 
@@ -77,7 +78,7 @@ def build_group_parser(
     )
     add("--dry-run", action="store_true", help="with --reset-offsets: only show the new offsets (default)")
     add("--execute", action="store_true", help="with --reset-offsets: store the new offsets")
-    add("--to-offset", type=int, metavar="OFFSET", help="reset to the given offset")
+    add("--to-offset", type=OFFSET_OPTION_TYPE, metavar="OFFSET", help="reset to the given offset")
     add(
         "--to-datetime",
         metavar="DATETIME",

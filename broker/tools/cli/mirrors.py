@@ -6,9 +6,15 @@ import sys
 from argparse import Namespace
 from collections.abc import Sequence
 
+from odradek.broker.admin.parsing import parse_time_ms
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.mirrors import AlterMirrorError, alter_mirror, describe_mirror, describe_mirrors
-from odradek.broker.tools.cli.client_options import add_connection_options, load_client_properties, open_client
+from odradek.broker.tools.cli.client_options import (
+    add_connection_options,
+    as_option_type,
+    load_client_properties,
+    open_client,
+)
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.mirror_status import (
     format_disk_space,
@@ -30,7 +36,6 @@ from odradek.broker.tools.cli.options import (
     require_one_action,
 )
 from odradek.broker.tools.cli.output import print_json, print_lines, print_warning, to_printable
-from odradek.broker.tools.cli.reset_offsets import parse_datetime_ms
 from odradek.broker.tools.cli.units import convert_units
 from odradek.config.mirror import split_truststore
 from odradek.config.regex import quote_names
@@ -116,7 +121,12 @@ def _create_parser() -> CommandParser:
     )
     add("--acls", action="store_true", help="also copy the ACLs of the topics and groups")
     add("--from-offset", type=int, metavar="OFFSET", help="start copying each partition at this offset")
-    add("--from-datetime", metavar="DATETIME", help="start copying at this time (YYYY-MM-DDTHH:mm:ss, UTC by default)")
+    add(
+        "--from-datetime",
+        type=as_option_type(parse_time_ms),
+        metavar="DATETIME",
+        help="start copying at this time (YYYY-MM-DDTHH:mm:ss, UTC by default)",
+    )
     add("--throttle", type=int, metavar="BYTES", help="bytes per second that each broker copies (default: 0, no limit)")
     add("--config", action="append", default=[], metavar="KEY=VALUE", help="a mirror.* setting; may be repeated")
     add("--delete-config", action="append", default=[], metavar="KEY", help="with --alter: reset a mirror.* setting")
@@ -201,7 +211,7 @@ def _build_configs(options: Namespace) -> dict[str, str | None]:
         "mirror.groups.include": options.groups,
         "mirror.acls.enable": "true" if options.acls else None,
         "mirror.start.offset": options.from_offset,
-        "mirror.start.timestamp": None if options.from_datetime is None else parse_datetime_ms(options.from_datetime),
+        "mirror.start.timestamp": options.from_datetime,
         "mirror.max.bytes.per.second": options.throttle,
     }
     configs.update((key, str(value)) for key, value in settings.items() if value is not None)

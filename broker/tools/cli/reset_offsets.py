@@ -9,8 +9,10 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 
 from odradek._files import MAX_DOCUMENT_BYTES, read_text
+from odradek.broker.admin.parsing import parse_duration_ms, parse_offset, parse_time_ms
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import ResponseError, UnknownPartitionError
@@ -19,11 +21,10 @@ from odradek.broker.client.groups import (
 )
 from odradek.broker.client.offset_reset import INACTIVE_STATES, OffsetReset
 from odradek.broker.client.offsets import list_offsets, require_offsets
+from odradek.broker.tools.cli.client_options import as_option_type
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, has_option, option_name
 from odradek.broker.tools.cli.output import Column, format_names, format_table, print_json, print_lines, print_warning
-from odradek.broker.tools.cli.units import parse_short_duration_ms
-from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_ms
 from odradek.protocol.errors import ErrorCode
 
 MISSING_EXECUTE_WARNING = (
@@ -44,6 +45,8 @@ CONSUMER_RESET_SCENARIOS = (
 CSV_COLUMNS = ("group", "topic", "partition", "offset")
 CSV_TITLES = r"sep=.?|([^,]*group[^,]*,)?topic[^,]*,partition[^,]*,[^,]*offset[^,]*"
 """Matches Excel's separator line, and a row of titles if the columns are in the right order."""
+OFFSET_OPTION_TYPE = as_option_type(partial(parse_offset, is_signed=True))
+"""As in Kafka, a negative offset selects the log start."""
 
 PartitionOffsets = dict[TopicPartition, int]
 ResetPlans = dict[str, PartitionOffsets]
@@ -53,7 +56,12 @@ ResetPlans = dict[str, PartitionOffsets]
 def add_relative_reset_options(parser: CommandParser) -> None:
     """Add the scenarios that only groups with committed offsets have."""
     add = parser.add_argument
-    add("--shift-by", type=int, metavar="N", help="shift the committed offsets by N, which may be negative")
+    add(
+        "--shift-by",
+        type=OFFSET_OPTION_TYPE,
+        metavar="N",
+        help="shift the committed offsets by N, which may be negative",
+    )
     add("--by-duration", metavar="DURATION", help="reset to the offset at now minus DURATION (e.g. 1h or PT1H)")
 
 
@@ -157,7 +165,7 @@ def _parse_reset(options: Namespace) -> OffsetReset:
         case "shift_by":
             return OffsetReset("shift", options.shift_by)
         case "to_datetime":
-            timestamp_ms = parse_datetime_ms(options.to_datetime)
+            timestamp_ms = parse_time_ms(options.to_datetime)
         case "by_duration":
             timestamp_ms = int(time.time() * 1000) - parse_duration_ms(options.by_duration)
         case _:  # --to-earliest, --to-latest or --to-current
@@ -165,22 +173,6 @@ def _parse_reset(options: Namespace) -> OffsetReset:
     if timestamp_ms < 0:
         raise CommandError("Invalid time: must not be before 1970")
     return OffsetReset("time", timestamp_ms)
-
-
-def parse_datetime_ms(text: str) -> int:
-    """Parse an ISO 8601 date and time (UTC by default) to epoch milliseconds, or raise CommandError."""
-    time_ms = parse_iso_datetime_ms(text)
-    if time_ms is None or "T" not in text:
-        raise CommandError(f"Invalid date {text[:80]!r}: expected YYYY-MM-DDTHH:mm:ss.SSS, optionally with a time zone")
-    return time_ms
-
-
-def parse_duration_ms(text: str) -> int:
-    """Parse a duration such as `7d` or ISO 8601's `P7D` to milliseconds, or raise CommandError."""
-    duration_ms = parse_short_duration_ms(text) if text[:1].isdigit() else parse_iso_duration_ms(text)
-    if duration_ms is None:
-        raise CommandError(f"Invalid duration {text[:80]!r}: expected PnDTnHnMnS, such as P7D or PT1H30M, or 7d")
-    return duration_ms
 
 
 def resolve_partitions(client: ClusterClient, arguments: Iterable[str]) -> list[TopicPartition]:

@@ -122,7 +122,7 @@ def test_reset_commits_the_preview(deployment: Deployment, user_page: Page) -> N
                 page.goto(f"{path}/reset-offsets?topic={topic}")
                 expect(page.locator("#active")).to_be_visible()
                 if api.startswith("consumer"):
-                    assert preview(2, strategy="time", value="2000") == ["1", "1"]
+                    assert preview(2, strategy="time", value="1970-01-01 00:00:02 UTC") == ["1", "1"]
                     assert preview(2, strategy="earliest") == ["0", "0"]
                     assert preview(2, strategy="offset", value="99") == ["3", "3"]
                 assert preview(2, strategy="latest") == [str(end), "3"]

@@ -48,7 +48,7 @@ def test_only_the_previewed_records_are_deleted(deployment: Deployment, user_pag
                 commit(client, group, topic, offset, partition=partition)
 
         with active_member(client, "share_group_heartbeat", f"{topic}-share", topic):
-            url = f"{path}?strategy=time&value=3000&confirmation={topic}"
+            url = f"{path}?strategy=time&value=1970-01-01T00:00:03&confirmation={topic}"
             reload_until(page, url, lambda: not page.locator("#unread .banner").count(), "all coordinators")
         expect(page.locator("#confirmation")).to_have_value("")
         assert [(row["From offset"], row["To offset"]) for row in table(page, "preview").values()] == [("0", "1")] * 2

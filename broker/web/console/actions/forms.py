@@ -11,6 +11,7 @@ from tornado.httputil import HTTPInputError, parse_body_arguments
 
 from odradek.broker.admin.errors import EXPLANATIONS, OperationError, check_results
 from odradek.broker.admin.errors import describe_error as describe_error
+from odradek.broker.admin.parsing import parse_integer, parse_time_ms
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.security.acl import CLUSTER_RESOURCE_NAME, TOPIC_DESCRIBE, AclOperation, Permission, ResourceType
@@ -19,7 +20,6 @@ from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import encode_path_segment
 from odradek.broker.web.policy import FORBIDDEN, NO_DATA_ACCESS_REASON
 from odradek.broker.web.server import HttpError, HttpResponse, text_response
-from odradek.config.durations import parse_iso_datetime_ms
 from odradek.protocol.errors import ErrorCode
 
 FORM_CONTENT_TYPE = "application/x-www-form-urlencoded"
@@ -29,8 +29,8 @@ MAX_NAME_LENGTH = 4096
 """Limit on a name or setting, well below the 32767 bytes of a protocol string."""
 
 
-class FormError(OperationError):
-    """A reason to show the form again, and the name of the field that caused it, if any."""
+FormError = OperationError
+"""A reason to show the form again, and the name of the field that caused it, if any."""
 
 
 class Form(dict[str, str]):
@@ -50,21 +50,14 @@ class Form(dict[str, str]):
         text = self.get_text(field)
         if not text and default is not None:
             return default
-        try:
-            if minimum <= (value := int(text)) <= maximum:
-                return value
-        except ValueError:
-            pass
+        if (value := parse_integer(text)) is not None and minimum <= value <= maximum:
+            return value
         bounds = "" if maximum >= INT32_MAX else f" from {minimum} to {maximum}"
         raise FormError(f"Enter a whole number{bounds or (f' of at least {minimum}' if minimum >= 0 else '')}.", field)
 
     def get_time_ms(self, field: str) -> int:
-        """Return an ISO 8601 time (UTC by default) or a number as epoch milliseconds, or raise FormError."""
-        text = self.get_text(field)
-        time_ms = int(text) if text.isdecimal() else parse_iso_datetime_ms(text.removesuffix(" UTC"))
-        if time_ms is None or not 0 <= time_ms <= INT64_MAX:
-            raise FormError("Enter a time such as 2025-03-01 14:30:00, or milliseconds since 1970.", field)
-        return time_ms
+        """Return a time as epoch milliseconds, or raise OperationError."""
+        return parse_time_ms(self.get_text(field), field)
 
 
 async def read_form(page: PageContext) -> Form:

@@ -179,7 +179,6 @@ async def _list_waiting(
 
 
 async def _plan(page: PageContext, browser: RecordBrowser, form: Form, group: Group, topic: TopicImage) -> SkipPlan:
-    form["offset"] = form["offset"].replace(",", "")  # the console shows offsets with thousands separators
     partition, offset = _parse_partition(form, topic), form.get_int("offset", 0, INT64_MAX)
     committed = group.offsets.get(TopicPartition(topic.name, partition))
     if page.request.method == "POST":
