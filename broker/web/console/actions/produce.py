@@ -15,6 +15,7 @@ from odradek.broker.client.requests import build_produce, parse_produce
 from odradek.broker.client.retention import find_max_age_ms
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.schemas import operations
+from odradek.broker.schemas.client import RegistryRequestError
 from odradek.broker.schemas.formats.framing import add_header
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.security.acl import TOPIC_READ, TOPIC_WRITE
@@ -36,7 +37,7 @@ from odradek.broker.web.console.records.content import format_error
 from odradek.broker.web.console.records.decoding import RecordDecoder, find_schemas
 from odradek.broker.web.console.records.pages import RecordBrowser, StoredRecord
 from odradek.broker.web.console.records.query import MAX_COPIED_HEADERS
-from odradek.broker.web.console.schema_access import find_subjects, open_schemas
+from odradek.broker.web.console.schema_access import SchemaAccess, find_subjects, open_schemas
 from odradek.broker.web.server import MAX_BODY_BYTES, HttpResponse
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.partitioner import partition_for_key
@@ -102,7 +103,11 @@ async def _encode_with_schemas(
     access = open_schemas(page)
     encoded = {}
     for field, is_null in (("key", not form["key"]), ("value", bool(form["tombstone"]))):
-        if is_null or form[f"{field}_format"] not in ("schema", "original"):
+        if is_null or form[f"{field}_format"] == "hex":
+            continue
+        if form[f"{field}_format"] not in ("schema", "original"):
+            if access and not form["without_schema"]:
+                await _check_has_no_schema(access, page.name, field)
             continue
         if access is None:
             raise FormError("This broker has no schema registry.", field)
@@ -122,6 +127,18 @@ async def _encode_with_schemas(
             raise FormError(f"The encoded {field} is larger than {MAX_BODY_BYTES >> 20} MiB.", field)
         encoded[field] = data
     return encoded
+
+
+async def _check_has_no_schema(access: SchemaAccess, topic: str, field: str) -> None:
+    """Raise FormError unless the registry confirms that the topic has no subject for its "key" or "value"."""
+    try:
+        await access.registry.list_versions(f"{topic}-{field}")
+        reason = f"The topic has a schema for the {field}. Choose the format JSON with schema"
+    except SchemaError as error:
+        if isinstance(error, RegistryRequestError) and error.status == 404:
+            return
+        reason = f"The lookup of the {field}'s schema failed: {format_error(error, MAX_ERROR_BYTES)}. Try again"
+    raise FormError(f"{reason}, or check Send without a schema.", f"{field}_format")
 
 
 def build_record(form: Form, topic: TopicImage, now_ms: int, encoded: Mapping[str, bytes] = {}) -> tuple[int, bytes]:

@@ -46,7 +46,9 @@ def _build_fields(source: StoredRecord, decoded: dict[Encoded, bytes]) -> dict[s
         "headers": "\n".join(_format_header(name, value) for name, value in read_all_headers(record)),
     }
     for field, data, item in zip(DATA_FIELDS, (record.key(), record.value()), find_schemas(record), strict=True):
-        text, data_format = (data or b"").decode(errors="replace"), "text"
+        if data is None:
+            continue  # the form's default format applies to whatever the user enters
+        text, data_format = data.decode(errors="replace"), "text"
         if item and (document := decoded.get(item)):
             text, data_format = document.decode(), "original"
             # Stored JSON is sent as it is shown, and `indent_json` escapes invisible characters.
@@ -56,7 +58,7 @@ def _build_fields(source: StoredRecord, decoded: dict[Encoded, bytes]) -> dict[s
             text, data_format = row.key.text, row.key.key_type
         elif field == "key" and data == b"":
             data_format = "empty"
-        elif data and (_UNSAFE_TEXT.search(text) or (field == "key" and "\n" in text)):
+        elif (item and source.decoder) or _UNSAFE_TEXT.search(text) or (field == "key" and "\n" in text):
             text, data_format = data.hex(" "), "hex"
         elif data and indent_json(data):
             data_format = "json"
