@@ -33,7 +33,10 @@ MAX_EPOCH_S = 10**11
 DAY_US = 86_400 * 10**6
 
 _UNQUOTED = "_unquoted"
-"""The function in whose arguments an unquoted operand is passed: as text, and as a JSON constant or a field."""
+"""The function in whose arguments an unquoted operand is passed: as text, and as a JSON constant or a field.
+
+`Tom and Jerry` has two more: the whole phrase as text, and `Jerry` as a further condition.
+"""
 _TEXT_FUNCTIONS = ("contains", "starts_with", "ends_with")
 _OPERATORS = {"=": "==", "===": "==", "<>": "!=", "!==": "!=", "and": "&&", "or": "||", "not": "!"}
 _STRING = r'"(?:[^"\\]|\\.)*"'
@@ -42,12 +45,14 @@ _PADDED_NUMBER = re.compile(r"0[0-9]{1,99}")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d[-+:.\dZ ]{1,30})?")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _PATH = re.compile(r"[A-Za-z_]\w*(?:\.[A-Za-z_]\w*|\[-?\d+\])*", re.ASCII)
+_NEGATED_FIELD = re.compile(r"""(?:\bnot\s|!)\s*+(?:"[^"]*"|[^\s()"])++\s*$""", re.IGNORECASE)
 _TOKEN = re.compile(
     rf"""
     '(?:[^'\\]|\\.)*' | `(?:[^`\\]|\\.)*` | \[[-\d:\s]*+\]    # literals and indexes are kept
     | (?P<operator>[=!]==?|<>|[<>]=?|=) \s*+ (?:
         (?P<string>{_STRING})
-        | (?!["'`(\[{{=<>~]|@\.|\w+\() (?P<unquoted>(?:\([^()]*\)|\[[^\[\]]*\]|(?!&&|\|\||\s(?:and|or)\b)[^)\]])+)
+        | (?!["'`(\[{{=<>~]|@\.|\w+\() (?P<unquoted>(?:\([^()]*\)|\[[^\[\]]*\]|(?!&&|\|\||\s(?:and|or)\b)[^)\]])++)
+          (?P<words>(?:\sand\s++[^\W\d][\w-]*+)+(?=\s*(?:$|[)\]]|&&|\|\|)|\s+(?:and|or)\b))?
     )?
     | ,\s*+(?P<argument>{_STRING})(?=\s*\))
     | (?<!\.)(?P<left_string>{_STRING})(?=\s*==?\s*+(?!null\b)[a-z_])
@@ -91,7 +96,7 @@ class Expression:
             reason = error if isinstance(error, InvalidExpression) else "check its operators, quotes and brackets"
             raise InvalidExpression(
                 f"Invalid expression {text[:80]!r}: {reason}. Valid examples: customer.id, total>400 and status=paid,"
-                ' contains(name, "Ann").'
+                ' name="Tom and Jerry", contains(name, "Ann").'
             ) from None
 
     def evaluate(self, document: Any, max_steps: int) -> Any:
@@ -117,22 +122,38 @@ def _rewrite(match: re.Match[str]) -> str:
             return ("," if kind == "argument" else operator or "") + _quote(json.loads(text))
         case "left_string":
             return f"([{text}, {_quote(json.loads(text))}][])"  # a field or text
-        case "unquoted":
-            if re.search(r"[<>]|[\s,;&|].*=", text):
-                raise InvalidExpression("join conditions with 'and' or 'or', and quote a value that has an operator")
-            is_ordered = _PATH.fullmatch(text) or _to_number(text) is not None or _to_time_us(text) is not None
-            if operator[0] in "<>" and not is_ordered:
-                raise InvalidExpression("compare with a number like 1000.5, a date like 2026-01-31, or quoted text")
-            if _NUMBER.fullmatch(text) or text.lower() in ("true", "false", "null"):
-                meaning = f"`{text.lower()}`"
-            else:
-                meaning = text if _PATH.fullmatch(text) else _quote(text)
-            return f"{operator}{_UNQUOTED}({_quote(text)}, {meaning})"
+        case "unquoted" | "words":
+            return _rewrite_unquoted(match, operator)
         case "root":
             return "@."
         case "name":
             return json.dumps(text)
     return text
+
+
+def _rewrite_unquoted(match: re.Match[str], operator: str) -> str:
+    text, words = match["unquoted"].strip(), match["words"] or ""
+    if re.search(r"[<>]|[\s,;&|].*=", text):
+        raise InvalidExpression("join conditions with 'and' or 'or', and quote a value that has an operator")
+    is_ordered = _PATH.fullmatch(text) or _to_number(text) is not None or _to_time_us(text) is not None
+    if operator[0] in "<>" and not is_ordered:
+        raise InvalidExpression("compare with a number like 1000.5, a date like 2026-01-31, or quoted text")
+    if is_constant := _NUMBER.fullmatch(text) or text.lower() in ("true", "false", "null"):
+        meaning = f"`{text.lower()}`"
+    elif match["operator"] in _OPERATORS and text.isidentifier() and text != "None":
+        meaning = _quote(text)  # only JMESPath's own operators compare with a field that is named by one word
+    else:
+        meaning = text if _PATH.fullmatch(text) else _quote(text)
+    arguments, fields = f"{_quote(text)}, {meaning}", words.split()[1::2]
+    conditions = "".join(f" && {json.dumps(field)}" for field in fields)
+    if not words or operator[0] in "<>":
+        return f"{operator}{_UNQUOTED}({arguments}){conditions}"
+    phrase = (match["unquoted"] + words).strip()
+    if operator == "==" and not _NEGATED_FIELD.search(match.string, 0, match.start()):
+        return f"=={_UNQUOTED}({arguments}, {_quote(phrase)}, `true`{conditions})"
+    if not is_constant:  # unlike above, a record can satisfy the reading that was not meant
+        raise InvalidExpression(f'write "{phrase}" in quotes if it is one value, or else {fields[0]}=true')
+    return f"{operator}{_UNQUOTED}({arguments}){conditions}"
 
 
 def _quote(value: object) -> str:
@@ -148,7 +169,7 @@ def _validate(node: Any, depth: int = 0) -> None:
         if children[2] == 0:
             raise InvalidExpression("the step of a slice cannot be 0")
         return
-    if node["type"] == "function_expression" and (node["value"], len(children)) != (_UNQUOTED, 2):
+    if node["type"] == "function_expression" and (node["value"] != _UNQUOTED or len(children) not in (2, 4)):
         name = node["value"]
         if name not in Functions.FUNCTION_TABLE:
             raise InvalidExpression(f"there is no function {name}()")
@@ -159,7 +180,8 @@ def _validate(node: Any, depth: int = 0) -> None:
         raise InvalidExpression("a comparison needs a field, whose name takes double quotes or none")
     if node["type"] in ("or_expression", "and_expression") and children[0]["type"] == "comparator":
         is_alternative = node["type"] == "or_expression" and children[0]["value"] == "eq"
-        is_word = children[1]["type"] == "field" and children[0]["children"][1].get("value") == _UNQUOTED
+        operand = children[0]["children"][1]
+        is_word = children[1]["type"] == "field" and operand.get("value") == _UNQUOTED and len(operand["children"]) == 2
         if _is_constant(children[1]) or (is_alternative and is_word):
             raise InvalidExpression("give each condition a field and a value, as in status=new or status=paid")
     for child in children:
@@ -248,7 +270,10 @@ class _Interpreter(TreeInterpreter):
             is_null = text in ("null", "NULL", "None")
             if is_null and is_missing:
                 return False
-            rights = [text, meaning] if is_null or meaning is not None else [text]
+            rights = [text, meaning] if is_null or meaning not in (None, text) else [text]
+            if len(right_node["children"]) == 4:
+                phrase, condition = (self.visit(child, value) for child in right_node["children"][2:])
+                rights = [phrase] if self._is_false(condition) else [phrase, *rights]
         lefts = [left, *left] if isinstance(left, list) else [left]
         self.charge_size(rights[-1])
         for right in rights if operator in ("eq", "ne") else rights[-1:]:

@@ -29,7 +29,8 @@ class ContentFilter:
     """The conditions on the parts of a record, and the fields to show. An empty condition is not set.
 
     Attributes:
-        whole_keys: The key as text, and as each binary type that can represent it.
+        keys: The readings of the key; see `_list_readings`. `texts`, `header_names` and `header_values` are similar.
+        whole_keys: These readings, and the key as each binary type that can represent it.
         escape_prefix: JSON that has the text only in an escaped form contains these bytes.
 
     Raises:
@@ -46,41 +47,50 @@ class ContentFilter:
         field: str = "",
         columns: str = "",
     ) -> None:
-        self.key, self.is_whole_key, self.header, self.text = _to_bytes(key), is_whole_key, header, _to_bytes(text)
-        self.whole_keys = [self.key]
+        self.key, self.is_whole_key, self.header, self.text = key, is_whole_key, header, text
+        self.keys, self.texts = _list_readings(key), _list_readings(text)
+        self.whole_keys = list(self.keys)
         for key_type in KEY_TYPE_SIZES:
             with suppress(ValueError):
                 self.whole_keys.append(parse_binary_key(key_type, key))
-        self.header_name, _, self.header_value = map(_to_bytes, header.partition("="))
+        self.header_names, _, self.header_values = map(_list_readings, header.partition("="))
         self.field = Expression(field) if field.strip() else None
         self._operand = match["operand"].encode() if (match := _SIMPLE_EQUALITY.fullmatch(field)) else b""
         if len(names := split_columns(columns)) > MAX_COLUMNS or len(columns) > MAX_LENGTH:
             raise InvalidExpression(f"Choose at most {MAX_COLUMNS} columns, in {MAX_LENGTH} characters.")
         self._columns = [Expression(name) for name in names]
-        self.escape_prefix = b"\\" if re.search(rb'["/\\\x00-\x1f]', self.text) else b"\\u"
-        self._escaped_text = json.dumps(self.text.decode(errors="surrogateescape"), ensure_ascii=False)[1:-1]
-        self._quoted_key = json.dumps(self.key.decode(errors="replace"), ensure_ascii=False).encode()
+        self.escape_prefix = b"\\" if re.search(rb'["/\\\x00-\x1f]', b"".join(self.texts)) else b"\\u"
+        self._escaped_texts = [_quote(each.decode(errors="surrogateescape"))[1:-1] for each in self.texts]
+        self._quoted_keys = [_quote(each.decode(errors="replace")).encode() for each in self.keys]
 
     def has_key(self, data: bytes, *, is_decoded: bool = False) -> bool:
         """Return whether a key matches. A decoded string also matches without its quotes."""
         if not self.is_whole_key:
-            return self.key in data or self.key in format_binary_key(data)[1].encode()
-        return data in self.whole_keys or (is_decoded and data == self._quoted_key)
+            if is_decoded and any(quoted[1:-1] in data for quoted in self._quoted_keys):
+                return True
+            return _contains(data, self.keys) or self.keys[0] in format_binary_key(data)[1].encode()
+        return data in self.whole_keys or (is_decoded and data in self._quoted_keys)
 
     def has_header(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
         """Return whether a header has the name, if one is given, and contains the value."""
-        return any(self.header_name in (name, b"") and self.header_value in data for name, data in headers)
+        names = self.header_names
+        return any((name in names or not names[0]) and _contains(data, self.header_values) for name, data in headers)
+
+    def has_text_in_headers(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
+        """Return whether the name or the value of a header contains the text."""
+        return any(_contains(part, self.texts) for header in headers for part in header)
 
     def has_text(self, data: bytes, may_parse: Callable[[bytes], bool] = bool) -> bool:
         """Return whether the data contains the text, either literally or with JSON escapes."""
-        if self.text in data:
+        if _contains(data, self.texts):
             return True
         if self.escape_prefix not in data or not may_parse(data):
             return False
         try:
-            return self._escaped_text in json.dumps(_parse(data), ensure_ascii=False, separators=(",", ":"))
+            normalized = json.dumps(_parse(data), ensure_ascii=False, separators=(",", ":"))
         except (ValueError, RecursionError):
             return False
+        return any(text in normalized for text in self._escaped_texts)
 
     def has_field(self, data: bytes, *, is_inline: bool = False) -> bool | None:
         """Return whether the data is JSON that satisfies `field`, or None if that is too much work to find out."""
@@ -156,6 +166,16 @@ def _read_document(data: bytes) -> Any:
     return document | document["payload"] if is_envelope and isinstance(document["payload"], dict) else document
 
 
-def _to_bytes(text: str) -> bytes:
-    r"""Encode text as UTF-8, in which `\xNN` stands for one byte."""
-    return _BYTE_ESCAPE.sub(lambda match: bytes.fromhex(match[1].decode()), text.encode(errors="surrogateescape"))
+def _list_readings(text: str) -> tuple[bytes, ...]:
+    r"""Return text in UTF-8 and, if that differs, with one byte for each `\xNN`. Both are displayed as that text."""
+    literal = text.encode(errors="surrogateescape")
+    unescaped = _BYTE_ESCAPE.sub(lambda match: bytes.fromhex(match[1].decode()), literal)
+    return (literal,) if unescaped == literal else (literal, unescaped)
+
+
+def _contains(data: bytes, readings: tuple[bytes, ...]) -> bool:
+    return readings[0] in data or (len(readings) > 1 and readings[1] in data)
+
+
+def _quote(text: str) -> str:
+    return json.dumps(text, ensure_ascii=False)

@@ -86,9 +86,8 @@ class MessageFilter:
             ):
                 self._warn(message, "its value was not decoded; check --schema-registry")
             return False
-        return any(map(conditions.has_text, (value, key, decoded_value, decoded_key))) or any(
-            conditions.text in part for header in headers for part in header
-        )
+        parts = (value, key, decoded_value, decoded_key)
+        return any(map(conditions.has_text, parts)) or conditions.has_text_in_headers(headers)
 
     def _warn(self, message: ConsumerRecord, reason: str) -> None:
         if reason not in self._warnings:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import json
 import re
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 from io import BytesIO
@@ -16,7 +17,7 @@ from uuid import UUID
 
 import fastavro
 import pytest
-from playwright.sync_api import Browser, expect
+from playwright.sync_api import Browser, Page, expect
 
 from odradek.broker.client.record_json import record_from_json
 from odradek.broker.security.acl import TOPIC_READ, TOPIC_WRITE
@@ -341,7 +342,8 @@ def test_produce_form_encodes_json(built_in: Site, schema_type: str, schema: obj
     schema_id = site.register(f"{topic}-value", schema, schemaType=schema_type)
     with site.connect() as client:
         client.create_topic(topic)
-    for fields in ({"value": '{"name": 1}'}, {"value": "{"}, {"key": '"no subject"', "tombstone": "on"}):
+    unencoded = [{"value": '{"name": "Ann"}', "value_format": name} for name in ("text", "json", "")]
+    for fields in ({"value": '{"name": 1}'}, {"value": "{"}, {"key": '"no subject"', "tombstone": "on"}, *unencoded):
         with pytest.raises(HTTPError, match="422"):
             site.produce(topic, **fields)
     site.produce(topic, value='{"name": "Ann"}')
@@ -350,6 +352,50 @@ def test_produce_form_encodes_json(built_in: Site, schema_type: str, schema: obj
     assert stored == schema_id.to_bytes(5) + payload
     first, second = site.search(topic, "admin")["rows"]
     assert (first["value"]["text"], second["value"]) == ('{"name":"Ann"}', None)
+    copy = site.get(f"/topics/{topic}/produce", source_partition=0, source_offset=1)
+    assert re.findall(r'<option value="(\w+)" selected', copy) == ["schema"]
+    site.produce(topic, key="no subject", key_format="text", value='{"name": "Ann"}')
+    site.produce(topic, value="on purpose", value_format="text", without_schema="on")
+    assert site.search(topic, "admin")["rows"][3]["value"]["text"] == "on purpose"
+
+
+def test_unencoded_record_needs_a_confirmation_while_the_registry_fails(broker: BrokerProcess, page: Page) -> None:
+    with socket.socket() as registry:  # bound but not listening, so it refuses connections
+        registry.bind(("127.0.0.1", 0))
+        broker.properties["odradek.schema.registry.url"] = f"http://127.0.0.1:{registry.getsockname()[1]}"
+        broker.start()
+        site, header = Site([broker], is_secured=False), (b"__value_schema_id", (1).to_bytes(5))
+        with site.connect() as client:
+            client.create_topic("orders")
+            client.append("orders", batches.build([Record(b"{}", headers=[header])]))
+        page.goto(f"{site.url}/topics/orders/produce?source_partition=0&source_offset=0")
+        expect(page.locator("#value_format")).to_have_value("hex")
+        page.goto(f"{site.url}/topics/orders/produce")
+        page.fill("#value", json.dumps(order(1)))
+        for value_format, reason in (("schema", "cannot be encoded"), ("text", "lookup")):
+            page.select_option("#value_format", value_format)
+            page.get_by_role("button", name="Produce record").click()
+            expect(page.get_by_role("alert")).to_contain_text(reason)
+        page.get_by_role("checkbox", name="Send without a schema").check()
+        page.get_by_role("button", name="Produce record").click()
+        expect(page.get_by_role("status").filter(has_text="Produced")).to_contain_text("offset 1")
+
+
+def test_search_finds_text_that_looks_like_syntax(built_in: Site) -> None:
+    path = rb"C:\x64"
+    with built_in.connect() as client:
+        client.create_topic("paths")
+        client.append("paths", batches.build([Record(b'{"name": "Tom"}', b"other")]))
+        client.append("paths", batches.build([Record(b'{"name": "Tom and Jerry"}', path, headers=[(b"h", path)])]))
+    text = path.decode()
+    for params in (
+        {"key": text},
+        {"key": text, "key_match": "contains"},
+        {"text": text},
+        {"header": f"h={text}"},
+        {"field": "name=Tom and Jerry"},
+    ):
+        assert [row["offset"] for row in built_in.search("paths", "admin", **params)["rows"]] == [1], params
 
 
 def test_generated_protobuf_names_work_in_a_topic_with_validation(built_in: Site) -> None:

@@ -125,15 +125,16 @@ class RecordFilter:
     def list_needles(self, *, decodes_schemas: bool) -> tuple[bytes, ...]:
         """Return byte strings of which every matching record contains one. Other batches need no decoding."""
         content = self.content
-        header = max(content.header_value, _with_length(content.header_name) if content.header_name else b"", key=len)
+        names = tuple(_with_length(name) if name else b"" for name in content.header_names)
+        header = max(content.header_values, names, key=lambda readings: len(readings[0]))
         if decodes_schemas:
-            return (header,)
+            return header
         if content.key:
             if content.is_whole_key:
                 return tuple(map(_with_length, content.whole_keys))
-            may_be_in_binary_key = re.fullmatch(rb"[-0-9a-f]+", content.key)
-            return (header if may_be_in_binary_key else content.key,)
-        return (content.text, content.escape_prefix) if len(content.text) > len(header) else (header,)
+            may_be_in_binary_key = re.fullmatch("[-0-9a-f]+", content.key)
+            return header if may_be_in_binary_key else content.keys
+        return (*content.texts, content.escape_prefix) if len(content.text) > len(header[0]) else header
 
     def matches(self, record: RecordView, key: Decoded = NOT_DECODED, value: Decoded = NOT_DECODED) -> bool:
         """Return whether a record meets each condition, as bytes or decoded. Malformed headers raise InvalidBatch."""
@@ -150,7 +151,7 @@ class RecordFilter:
             or value.has_text
             or content.has_text(record.value() or b"", is_cheap_to_parse)
             or content.has_text(record.key() or b"", is_cheap_to_parse)
-            or any(text in name or text in data for name, data in _list_searched_headers(record))
+            or content.has_text_in_headers(_list_searched_headers(record))
         )
 
     def _has_field(self, data: bytes, decoded: Decoded) -> bool:

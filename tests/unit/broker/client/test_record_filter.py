@@ -25,7 +25,7 @@ TRUE = """data.total>400; data.total >= 450.5; data.total > `400`; data.total>"4
     contains(name, "Ann"); contains(name, Ann); contains(tags, 7); starts_with(status, "paid"); name=Ann O'Neil (Jr)
     at>2026-01-30; content-type=a/b; größe=3; @type=x; id=9007199254740993; token=YQ==; state = OR; "order date"=1
     length(count)>1 || paid; count==items[0].n or limit==@.limit; status=“paid”
-    at<2026-01-31 15:00; at=2026-01-31; at<=2026-01-31; local=2026-01-31T14:05:00Z; local=at; ms=2026-01-31 14:05
+    at<2026-01-31 15:00; at=2026-01-31; at<=2026-01-31; local=2026-01-31T14:05:00Z; local==at; ms=2026-01-31 14:05
     s=2026-01-31; ns=2026-01-31; zip>999; big=123456789012345678.01; rate=0.1; rate<="0.1"; sha=12e345; items.1.sku=B
     contains(email, example.com); contains(status, paid); name<B; items.sku>'A-0'; status=new or paid=true
     value.data.total > 400; value.status=paid and count=0"""
@@ -78,6 +78,54 @@ def test_work_is_bounded(field: str) -> None:
 @pytest.mark.parametrize(("field", "value"), [("a=A-1", rb'"A\u002d1"'), ("a=10000000", b"1.0E7"), ("a=None", b"null")])
 def test_equality_finds_other_notations(field: str, value: bytes) -> None:
     assert ContentFilter(field=field).has_field(b'{"a": %s}' % value)
+
+
+@pytest.mark.parametrize(
+    ("field", "offsets"),
+    [
+        ("type=email", [0]),
+        ("type<>email", [1, 2, 3]),
+        ("type==email", [0, 1]),
+        ("name=Tom and Jerry", [0]),
+        ("name=Tom and Jerry and type=email", [0]),
+        ("type=sms or name = Tom and Jerry", [0, 2]),
+        ("pets[?name=Salt AND Pepper and Co]", [3]),
+        ("not (name=Tom and Jerry)", [1, 2, 3]),
+        ("name=Tom and paid", [1]),
+        ("name=Tom and paid or pets", [1, 3]),
+        ("name=Tom and not paid", [2]),
+        ("name=Tom and paid = false", [2]),
+        ("n!=2 and paid", [1]),
+        ("n<3 and paid", [1]),
+        ('name!="Tom and Jerry"', [1, 2, 3]),
+    ],
+)
+def test_unquoted_words_are_text(field: str, offsets: list[int]) -> None:
+    values = [
+        {"type": "email", "name": "Tom and Jerry", "email": "a@b"},
+        {"type": "", "name": "Tom", "email": "", "paid": True, "n": 1},
+        {"type": "sms", "name": "Tom", "paid": False, "n": 1},
+        {"pets": [{"name": "Salt AND Pepper and Co"}]},
+    ]
+    conditions = ContentFilter(field=field)
+    assert [n for n, value in enumerate(values) if conditions.has_field(json.dumps(value).encode())] == offsets
+
+
+@pytest.mark.parametrize("field", ["a!=Up and Go", "not a=Up and Go", "a=Up or Go", "a=Up and Go Go", "a=Up and 2"])
+def test_ambiguous_words_get_a_hint_to_quote_them(field: str) -> None:
+    with pytest.raises(InvalidExpression, match='="Tom and Jerry"'):
+        ContentFilter(field=field)
+
+
+@pytest.mark.parametrize(("text", "data"), [(r"C:\x64", rb"C:\x64"), (r"a\x00", b"a\0"), (r"a\x00", rb"a\x00")])
+def test_byte_escape_also_matches_literally(text: str, data: bytes) -> None:
+    for each, is_match in ((data, True), (b"other", False)):
+        decoded = json.dumps(each.decode()).encode()
+        for conditions in (ContentFilter(key=text), ContentFilter(key=text, is_whole_key=False)):
+            assert conditions.has_key(each) == conditions.has_key(decoded, is_decoded=True) == is_match
+        conditions = ContentFilter(text=text, header=f"{text}={text}")
+        assert conditions.has_text(each) == conditions.has_text(decoded) == is_match
+        assert conditions.has_header([(each, each)]) == conditions.has_text_in_headers([(b"h", each)]) == is_match
 
 
 def test_equality_does_not_parse_a_value_without_the_operand() -> None:
