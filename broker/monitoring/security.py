@@ -20,7 +20,7 @@ from odradek.config.views import HTTP_LISTENER_NAME, ListenerConfig
 if TYPE_CHECKING:
     from odradek.broker.security.tls_listeners import TlsListener
 
-BASIC, BEARER, CERTIFICATE = "BASIC", "BEARER", "SSL"
+BASIC, BEARER, CERTIFICATE, SESSION = "BASIC", "BEARER", "SSL", "SESSION"
 """The names of the HTTP server's login mechanisms in the audit log and metrics."""
 
 

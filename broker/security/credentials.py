@@ -5,12 +5,12 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple, Protocol
 
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.security.scram import MIN_ITERATIONS, SCRAM_MECHANISMS, ScramCredential
+from odradek.broker.security.scram import MIN_ITERATIONS, SCRAM_MECHANISMS, ScramCredential, ScramMechanism
 
 PLAIN = "PLAIN"
 OAUTHBEARER = "OAUTHBEARER"
@@ -71,9 +71,10 @@ class CredentialVerifier:
         self.mechanisms = mechanisms
         self._key = secrets.token_bytes(32)
         self._plain_digests = {user: self._digest(password) for user, password in plain_passwords.items()}
+        self._plain_passwords = plain_passwords
         self._get_scram_credentials = get_scram_credentials
         self._token_validator = token_validator
-        self._run_in_executor = run_in_executor
+        self.run_in_executor = run_in_executor
 
     def _digest(self, password: str) -> bytes:
         return hmac.digest(self._key, password.encode(errors="surrogatepass"), hashlib.sha256)
@@ -85,6 +86,15 @@ class CredentialVerifier:
     def find_scram_credential(self, mechanism: str, user: str) -> ScramCredential | None:
         """Return a user's current credential for a SCRAM mechanism, or None."""
         return self._get_scram_credentials().get((user, SCRAM_MECHANISMS[mechanism].code))
+
+    def list_credentials(self, user: str) -> Iterator[tuple[ScramMechanism, ScramCredential]]:
+        """Yield a user's current credentials. Every broker derives the same one from a PLAIN password."""
+        if password := self._plain_passwords.get(user):
+            mechanism, salt = SCRAM_MECHANISMS["SCRAM-SHA-256"], user.encode()
+            yield mechanism, mechanism.derive_credential(mechanism.salt_password(password, salt, 1), salt, 1)
+        for name, mechanism in SCRAM_MECHANISMS.items():
+            if name in self.mechanisms and (credential := self.find_scram_credential(name, user)):
+                yield mechanism, credential
 
     async def verify_password(self, user: str, password: str) -> Identity:
         """Check a password against the enabled PLAIN and SCRAM mechanisms, for protocols other than SASL.
@@ -100,7 +110,7 @@ class CredentialVerifier:
         for name, mechanism in SCRAM_MECHANISMS.items():
             if name in self.mechanisms:
                 salt, stored_key, _, iterations = self.find_scram_credential(name, user) or _UNKNOWN_USER
-                salted = await self._run_in_executor(partial(mechanism.salt_password, password, salt, iterations))
+                salted = await self.run_in_executor(partial(mechanism.salt_password, password, salt, iterations))
                 if hmac.compare_digest(mechanism.derive_credential(salted, salt, iterations).stored_key, stored_key):
                     return Identity(user, name)
         raise AuthenticationError("unknown user or wrong password")

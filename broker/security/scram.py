@@ -73,6 +73,15 @@ class ScramMechanism(NamedTuple):
         stored_key = hashlib.new(self.hash_name, self.sign(salted_password, "Client Key")).digest()
         return ScramCredential(salt, stored_key, self.sign(salted_password, "Server Key"), iterations)
 
+    def create_proof(self, salted_password: bytes, credential: ScramCredential, message: str) -> bytes:
+        """Return the ClientProof of a SaltedPassword for a message."""
+        return _xor(self.sign(salted_password, "Client Key"), self.sign(credential.stored_key, message))
+
+    def is_valid_proof(self, proof: bytes, credential: ScramCredential, message: str) -> bool:
+        """Return whether a ClientProof for a message was created with the credential's password."""
+        client_key = _xor(proof, self.sign(credential.stored_key, message))
+        return hmac.compare_digest(hashlib.new(self.hash_name, client_key).digest(), credential.stored_key)
+
     def sign(self, key: bytes, message: str) -> bytes:
         """Return the HMAC of a message."""
         return hmac.digest(key, message.encode(), self.hash_name)
@@ -140,8 +149,7 @@ class ScramServer:
             raise ScramError("wrong channel binding")
         mechanism, credential = self._mechanism, self._get_credential()  # it may have been revoked in the meantime
         transcript = f"{self._transcript},{final['bare']}"
-        client_key = _xor(_decode(final["proof"]), mechanism.sign(credential.stored_key, transcript))
-        if not hmac.compare_digest(hashlib.new(mechanism.hash_name, client_key).digest(), credential.stored_key):
+        if not mechanism.is_valid_proof(_decode(final["proof"]), credential, transcript):
             raise ScramError("wrong password")
         return f"v={_encode(mechanism.sign(credential.server_key, transcript))}".encode()
 
@@ -185,7 +193,7 @@ class ScramClient:
         final_bare = f"c={_encode(_DEFAULT_HEADER.encode())},r={first['nonce']}"
         transcript = f"{self._first_bare},{first[0]},{final_bare}"
         self._server_signature = mechanism.sign(credential.server_key, transcript)
-        proof = _xor(mechanism.sign(salted_password, "Client Key"), mechanism.sign(credential.stored_key, transcript))
+        proof = mechanism.create_proof(salted_password, credential, transcript)
         return f"{final_bare},p={_encode(proof)}".encode()
 
     def verify_final(self, message: bytes) -> None:

@@ -407,6 +407,7 @@ class Broker:
             rate_quotas=network.quotas.connections,
             tls_acceptor=network.tls_acceptor,
             is_loaded=lambda: self._coordinators is not None,
+            get_cluster_id=lambda: self._coordinators.image.cluster_id if self._coordinators else "",
         )
         return security, gate
 

@@ -41,7 +41,6 @@ MAX_CONCURRENT_LOGINS = 10
 MAX_TARGET_LENGTH = 2048
 BODY_TIMEOUT_S = 5.0
 SEND_TIMEOUT_S = 10.0
-LOGIN_CHALLENGE = 'Basic realm="Odradek", charset="UTF-8"'
 
 # Tornado logs every malformed request, including header values. Suppress this for the broker's connections only,
 # because an application that embeds the broker may use Tornado too.
@@ -58,6 +57,7 @@ class HttpApplication(Application):
         gate: Provides TLS and authentication. Without it, every client may do everything.
         path_prefix: Is added to redirects. It is optional in requests, because a proxy may have removed it.
         render_error: Builds a response from an error message and a status.
+        handler_class: A subclass of RouteHandler to use instead of it.
     """
 
     def __init__(
@@ -69,12 +69,15 @@ class HttpApplication(Application):
         gate: HttpGate | None = None,
         path_prefix: str = "",
         render_error: Callable[[str, str], HttpResponse] = text_response,
+        handler_class: type[RouteHandler] | None = None,
     ) -> None:
         start = f"(?i:https?://[^/]*+)?(?:{re.escape(path_prefix)})?"  # allows the absolute form (RFC 9112, 3.2.2)
         super().__init__(
-            [(start + route.pattern, _RouteHandler, {"route": route}) for route in routes],
-            default_handler_class=_RouteHandler,
+            [(start + route.pattern, handler_class or RouteHandler, {"route": route}) for route in routes],
+            default_handler_class=RouteHandler,
             log_function=lambda handler: None,
+            xsrf_cookie_name="odradek-xsrf",  # the default would replace the cookie of a Jupyter server on this host
+            xsrf_cookie_kwargs={"expires_days": 30},
         )
         self.not_found_hint = not_found_hint
         self.gate = gate
@@ -103,16 +106,17 @@ class HttpApplication(Application):
 
 
 @stream_request_body
-class _RouteHandler(RequestHandler):
+class RouteHandler(RequestHandler):
     """Handles every request. Tornado reads the body only after `prepare` has accepted the request.
 
-    A rejection in `prepare` closes the connection, so the connection rate quotas also limit password guesses.
+    A failed login closes the connection, so the connection rate quotas also limit password guesses.
     """
 
     SUPPORTED_METHODS = tuple(HTTPMethod)
     application: HttpApplication
 
     def initialize(self, route: HttpRoute | None = None) -> None:
+        """Start a request for a route, or for no known path."""
         self._route = route
         self._stream = cast(ClientStream, cast(HTTP1Connection, self.request.connection).context)
         self._connection = self._stream.connection
@@ -123,6 +127,7 @@ class _RouteHandler(RequestHandler):
         self._is_streaming = False
 
     async def prepare(self) -> None:
+        """Accept or reject the request by its headers."""
         with self._request_boundary():
             if self._stream.closed():
                 raise asyncio.CancelledError
@@ -143,17 +148,11 @@ class _RouteHandler(RequestHandler):
     async def _admit(self, route: HttpRoute) -> HttpRequest:
         """Apply the connection rate quota, the login and the route's own check."""
         connection, peer, headers = self._connection, self._connection.peer, self.request.headers
-        is_probe = route.path in PROBE_PATHS
-        if peer.throttle_ms and not is_probe:
+        if peer.throttle_ms and route.path not in PROBE_PATHS:
             await asyncio.sleep(peer.throttle_ms / 1000)
             raise HttpError(TOO_MANY_REQUESTS, "your address has exceeded its connection_creation_rate quota")
-        user = HttpUser(host=peer.host)
-        if (gate := self.application.gate) is not None:
-            authorization = headers.get("Authorization", "")
-            is_login = not is_probe and (authorization or peer.certificate)
-            async with connection.hold_slot(self.application.logins) if is_login else nullcontext():
-                user = await gate.admit(route.path, authorization, peer)
-            connection.set_principal(user.principal)
+        user = await self._authenticate(route)
+        connection.set_principal(user.principal)
         request = HttpRequest(
             path=self.request.path,
             route=route.path,
@@ -171,8 +170,27 @@ class _RouteHandler(RequestHandler):
         )
         return request if route.admit is None else route.admit(request)
 
+    async def _authenticate(self, route: HttpRoute) -> HttpUser:
+        gate, peer = self.application.gate, self._connection.peer
+        if gate is None:
+            return HttpUser(host=peer.host)
+        authorization = self.request.headers.get("Authorization", "")
+        is_login = route.path not in PROBE_PATHS and (authorization or peer.certificate)
+        async with self._connection.hold_slot(self.application.logins) if is_login else nullcontext():
+            return await gate.admit(route.path, authorization, peer)
+
+    async def _complete(self, request: HttpRequest) -> HttpRequest:
+        """Return the request for the route's handler, once its body has arrived, or raise HttpError."""
+        return request
+
+    def _render_error(self, error: HttpError) -> HttpResponse:
+        return self.application.render_error(str(error), error.status)
+
+    def _get_max_body_bytes(self) -> int:
+        return MAX_BODY_BYTES
+
     def _reserve_body(self, size: int) -> None:
-        max_bytes = 0 if self.request.method in READ_METHODS else MAX_BODY_BYTES
+        max_bytes = 0 if self.request.method in READ_METHODS else self._get_max_body_bytes()
         if size > max_bytes:
             raise HttpError("413 Content Too Large", f"the request body exceeds {max_bytes} bytes")
         if not self.application.bodies.try_acquire(size - self._reserved_bytes, self._connection.tenant):
@@ -180,6 +198,7 @@ class _RouteHandler(RequestHandler):
         self._reserved_bytes = max(self._reserved_bytes, size)
 
     def data_received(self, chunk: bytes) -> None:
+        """Collect the body."""
         with self._request_boundary():
             self._reserve_body(len(self._body) + len(chunk))
             self._body += chunk
@@ -190,7 +209,7 @@ class _RouteHandler(RequestHandler):
         with self._request_boundary():
             if self._stream.closed():
                 raise asyncio.CancelledError
-            request = self._admitted._replace(body=bytes(self._body))
+            request = await self._complete(self._admitted._replace(body=bytes(self._body)))
             self._body.clear()
             # The socket is not read from here on, so an action completes even if its client has disconnected.
             async with nullcontext() if self._route.slots is None else self._connection.hold_slot(self._route.slots):
@@ -221,7 +240,7 @@ class _RouteHandler(RequestHandler):
         try:
             yield
         except HttpError as error:
-            self._respond(self.application.render_error(str(error), error.status))
+            self._respond(self._render_error(error))
         except asyncio.CancelledError:  # the task ends now; Tornado would log this as an error
             self.on_connection_close()
         except Exception:
@@ -238,6 +257,7 @@ class _RouteHandler(RequestHandler):
         self._respond(self.application.render_error(phrase.lower(), f"{status_code} {phrase}"))
 
     def on_connection_close(self) -> None:
+        """Abort the request."""
         super().on_connection_close()
         # Responding frees the body and the handler.
         self._respond(self.application.render_error("aborted", "503 Service Unavailable"))
@@ -258,7 +278,7 @@ class _RouteHandler(RequestHandler):
             self.finish()
             return
         self._set_headers(response)
-        is_last = not (self._is_body_complete and self._connection.may_stay_open())
+        is_last = self.get_status() == 401 or not (self._is_body_complete and self._connection.may_stay_open())
         if is_last:
             self.request.headers["Connection"] = "close"  # otherwise Tornado confirms keep-alive for HTTP/1.0
             self.set_header("Connection", "close")
@@ -278,7 +298,7 @@ class _RouteHandler(RequestHandler):
             **({"Content-Length": str(len(response.body))} if response.chunks is None else {}),
             **({"Content-Encoding": "gzip", "Vary": "Accept-Encoding"} if response.is_gzip else {}),
             **({"Allow": ", ".join(self._route.methods)} if code == "405" and self._route else {}),
-            **({"WWW-Authenticate": LOGIN_CHALLENGE} if code == "401" else {}),
+            **({"WWW-Authenticate": response.challenge} if code == "401" else {}),
             **({"Content-Disposition": f'attachment; filename="{response.file_name}"'} if response.file_name else {}),
             **({"Location": self.application.path_prefix + response.location} if response.location else {}),
             "Content-Security-Policy": response.content_security_policy,

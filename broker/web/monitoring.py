@@ -90,12 +90,18 @@ class MonitoringServer:
     def _load_application(self, gate: HttpGate | None) -> ServeConnection:
         from odradek.broker.web.application import HttpApplication
 
+        handler_class = None
+        if gate is not None and self._is_console_enabled:
+            from odradek.broker.web.login import SessionHandler
+
+            handler_class = SessionHandler
         return HttpApplication(
             self.routes,
             limits=self._components.stats.limits,
             not_found_hint=lazy.NOT_FOUND_HINT if self._is_console_enabled else NOT_FOUND_HINT,
             gate=gate,
             path_prefix=self._components.config.http_path_prefix,
+            handler_class=handler_class,
         ).serve
 
     async def open(self) -> None:

@@ -83,6 +83,8 @@ class HttpUser:
     authorizer: StandardAuthorizer | None = None
     has_data_access: bool = False
     """Whether the console offers record contents and actions, subject to ACLs. See `policy.admit`."""
+    has_session: bool = False
+    """Whether the user has logged in on the login page, and can therefore log out."""
 
     def is_authorized(self, permission: Permission, name: str, *, is_audited: bool = False) -> bool:
         """Return whether the user may perform an operation on a resource, which need not exist.
@@ -134,6 +136,10 @@ class HttpRequest(NamedTuple):
     """The `HttpRoute.path` that has matched the end of `path`."""
     path_prefix: str = ""
     """The value of odradek.http.path.prefix."""
+    xsrf_field: str = ""
+    """The HTML of the hidden field that each form of a session needs."""
+    redirect_target: str = "/"
+    """The console path to open after a login."""
 
     @property
     def path_arguments(self) -> list[str]:
@@ -157,6 +163,8 @@ class HttpResponse(NamedTuple):
     """Replaces a body that is too large for memory. An HttpError after the first chunk closes the connection."""
     chunk_timeout_s: float = 60.0
     """How long the client may take to read one of the chunks."""
+    challenge: str = 'Basic realm="Odradek", charset="UTF-8"'
+    """The WWW-Authenticate header of a 401 response."""
 
 
 class HttpError(Exception):
@@ -173,7 +181,7 @@ class HttpError(Exception):
 
 
 class HttpRoute(NamedTuple):
-    """A row of the route table. On a secured broker, every route except the probes needs a login.
+    """A row of the route table. On a secured broker, every route except the probes and the login form needs a login.
 
     Attributes:
         path: The path, in which "*" stands for one segment, or ANY_PATH.

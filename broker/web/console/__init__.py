@@ -8,6 +8,7 @@ ASSET_CONTENT_TYPES = {
     "/icon.svg": "image/svg+xml",
 }
 """The files in `assets/`, by path."""
+LOGIN_PATH, LOGOUT_PATH = "/login", "/logout"
 
 
 class PagePath(StrEnum):

@@ -10,7 +10,7 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.web.console.client import UNAVAILABLE, ConsoleClient
 from odradek.broker.web.console.readers.health import read_broker_summary
-from odradek.broker.web.console.rendering import render
+from odradek.broker.web.console.rendering import add_form_field, render
 from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse, HttpUser
 
 ROW_BYTES = 250
@@ -65,13 +65,15 @@ class PageContext(NamedTuple):
     def render(self, template: str, /, **variables: object) -> str:
         """Render a template with this broker's features."""
         manager = self.components.get_mirrors()
-        return render(
+        html = render(
             template,
             has_mirrors=manager is not None and bool(manager.mirrors),
             has_schema_registry=self.components.schemas is not None,
             has_security=self.components.security is not None,
+            has_session=self.user.has_session,
             **variables,
         )
+        return add_form_field(html, self.request.xsrf_field)
 
 
 def _count_rows(view: object) -> int:

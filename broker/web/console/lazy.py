@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING
 
 from odradek.broker.monitoring.components import MonitoredComponents
@@ -11,8 +12,8 @@ from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.web import policy
-from odradek.broker.web.console import ASSET_CONTENT_TYPES, FormPath, PagePath
-from odradek.broker.web.server import READ_METHODS, HttpRequest, HttpResponse, HttpRoute
+from odradek.broker.web.console import ASSET_CONTENT_TYPES, LOGIN_PATH, LOGOUT_PATH, FormPath, PagePath
+from odradek.broker.web.server import READ_METHODS, HttpRequest, HttpResponse, HttpRoute, text_response
 
 if TYPE_CHECKING:
     from odradek.broker.web.console.pages import ConsolePages
@@ -45,6 +46,9 @@ class LazyConsolePages:
                 (list(FormPath), (*READ_METHODS, "POST")),
             )
             for path in paths
+        ] + [
+            HttpRoute(path, _redirect, self._slots, (*READ_METHODS, "POST"), partial(self._admit, data_access="open"))
+            for path in (LOGIN_PATH, LOGOUT_PATH)
         ]
 
     async def check_health(self) -> None:
@@ -60,10 +64,10 @@ class LazyConsolePages:
         if components.lag_history.has_lag():
             await components.read_lag()  # samples the end offsets, or records with old timestamps would look like a lag
 
-    def _admit(self, request: HttpRequest) -> HttpRequest:
+    def _admit(self, request: HttpRequest, data_access: str = "") -> HttpRequest:
         return policy.admit(
             request,
-            data_access=self._components.config.http_data_access,
+            data_access=data_access or self._components.config.http_data_access,
             allowed_hosts=self._components.list_allowed_hosts(),
         )
 
@@ -81,3 +85,8 @@ class LazyConsolePages:
         from odradek.broker.web.console.pages import ConsolePages
 
         return ConsolePages(self._components, self._run_in_executor)
+
+
+async def _redirect(request: HttpRequest) -> HttpResponse:
+    """Leave the login or logout form, which `login.SessionHandler` has applied."""
+    return text_response("done", "303 See Other")._replace(location=request.redirect_target)

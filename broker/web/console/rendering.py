@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
@@ -29,6 +31,11 @@ def add_path_prefix(html: str, prefix: str) -> str:
     for attribute in ("href", "src", "action") if prefix else ():
         html = html.replace(f' {attribute}="/', f' {attribute}="{prefix}/')
     return html
+
+
+def add_form_field(html: str, field: str) -> str:
+    """Add the HTML of a hidden field to each form of a page that is sent with POST."""
+    return re.sub(r'<form [^>]*method="post"[^>]*>', lambda form: form[0] + field, html) if field else html
 
 
 def _render_time(time_ms: int) -> Markup:
@@ -93,5 +100,6 @@ ENVIRONMENT.globals.update(
     has_mirrors=False,
     has_schema_registry=False,
     has_security=False,
+    has_session=False,
     pagination=pagination,
 )

@@ -8,11 +8,11 @@ import ssl
 from contextlib import closing
 from typing import NamedTuple
 
-from odradek.broker.web.console import ASSET_CONTENT_TYPES, FormPath, PagePath
+from odradek.broker.web.console import ASSET_CONTENT_TYPES, LOGIN_PATH, LOGOUT_PATH, FormPath, PagePath
 from odradek.broker.web.health import METRICS_PATH, PROBE_PATHS
 
 HTTP_ROUTES = [METRICS_PATH, *PROBE_PATHS, "/backup", "/backup/result"]
-HTTP_ROUTES += [*map(str, (*PagePath, *ASSET_CONTENT_TYPES, *FormPath))]
+HTTP_ROUTES += [*map(str, (*PagePath, *ASSET_CONTENT_TYPES, *FormPath, LOGIN_PATH, LOGOUT_PATH))]
 """The paths of `MonitoringServer.routes`, for tests that need them before a broker runs."""
 
 

@@ -54,6 +54,7 @@ class Harness:
             config=config,
             security=security,
             is_loaded=lambda: self.is_loaded,
+            get_cluster_id=lambda: "cluster",
         )
 
     def is_secured(self) -> bool:
