@@ -66,6 +66,8 @@ def test_session_works_on_every_member_until_the_logout(secured_cluster, page, c
     page.get_by_role("button", name="Create topic").click()
     expect(page.get_by_role("heading", level=1)).to_contain_text("logged-in")
     assert page.evaluate("document.cookie") == ""
+    page.goto(secured_cluster.url)
+    expect(page.locator("main")).not_to_contain_text("<b>admin")  # one typing error is not a problem of the broker
     page.goto(base_url(secured_cluster.nodes[1]))
     expect_user(page, "admin")
     page.get_by_role("button", name="Log out").click()

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, zip_longest
 
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.security import SESSION
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, AclOperation
 from odradek.broker.security.audit import CURRENT_EVENT_NS, MAX_OCCURRENCES
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem
@@ -68,7 +69,8 @@ def check_access(components: MonitoredComponents) -> Iterator[Finding]:
     """Report the current failed logins and denials in `components`, except for denials that a new ACL has resolved.
 
     Some events are routine, and are reported only if they are frequent. Port scanners fail to log in without naming a
-    user. Frameworks and UIs ask for configs and for details of the cluster, and continue without them.
+    user. People mistype their password on the login page, and their sessions end. Frameworks and UIs ask for configs
+    and for details of the cluster, and continue without them.
     """
     if (security := components.security) is None:
         return
@@ -87,7 +89,7 @@ def check_access(components: MonitoredComponents) -> Iterator[Finding]:
         f"{repr(login.user[:MAX_NAME_LENGTH]) if login.user else 'a client'} from {login.host} "
         f"({login.reason[:MAX_REASON_LENGTH]!r})"
         for login, times_ns in recent
-        if is_current(times_ns, is_routine=False)
+        if is_current(times_ns, is_routine=login.mechanism == SESSION)
         and (login.user or is_current(unnamed_ns[login.host], is_routine=True))
     ):
         listed = ", ".join([*clients][:MAX_LISTED_LOGINS]) + " and others" * (len(clients) > MAX_LISTED_LOGINS)
