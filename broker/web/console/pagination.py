@@ -93,21 +93,27 @@ def parse_list_query(query_string: str, sort_keys: Mapping[str, SortKey]) -> Lis
         HttpError: The query is malformed or a parameter is invalid (400).
     """
     params = parse_params(query_string)
-    search, sort, page = (
-        params.get(SEARCH_PARAM, ""),
-        params.get(SORT_PARAM) or next(iter(sort_keys)),
-        params.get(PAGE_PARAM, "1"),
-    )
+    search, sort = params.get(SEARCH_PARAM, ""), params.get(SORT_PARAM) or next(iter(sort_keys))
     if len(search) > MAX_SEARCH_LENGTH:
         raise HttpError(BAD_REQUEST, f"{SEARCH_PARAM} must be at most {MAX_SEARCH_LENGTH} characters")
     if sort not in sort_keys:
         raise HttpError(BAD_REQUEST, f"{SORT_PARAM} must be one of {', '.join(sort_keys)}")
-    page = page.lstrip("0")
+    page = parse_page(params, PAGE_PARAM)
+    return ListQuery(search=search.strip(), sort=sort, page=page, shows_internal=params.get(INTERNAL_PARAM) == "true")
+
+
+def parse_page(params: Mapping[str, str], name: str) -> int:
+    """Return the page number in a parameter, or raise HttpError (400)."""
+    page = params.get(name, "1").lstrip("0")
     if not (page.isascii() and page.isdigit() and 1 <= int(page[:9]) <= MAX_PAGE):
-        raise HttpError(BAD_REQUEST, f"{PAGE_PARAM} must be an integer from 1 to {MAX_PAGE}")
-    return ListQuery(
-        search=search.strip(), sort=sort, page=int(page), shows_internal=params.get(INTERNAL_PARAM) == "true"
-    )
+        raise HttpError(BAD_REQUEST, f"{name} must be an integer from 1 to {MAX_PAGE}")
+    return int(page)
+
+
+def find_page(number: int, total: int, size: int = ROWS_PER_PAGE) -> slice:
+    """Return the positions of a page's rows among `total` rows. A number that is too high selects the last page."""
+    start = max(min(number - 1, (total - 1) // size), 0) * size
+    return slice(start, min(start + size, total))
 
 
 def encode_path_segment(name: str) -> str:

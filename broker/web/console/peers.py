@@ -34,6 +34,7 @@ from odradek.broker.web.console.readers.groups import (
     read_group,
     read_group_range,
     read_groups,
+    read_members,
     read_record_timestamps,
     read_unread_groups,
 )
@@ -56,6 +57,7 @@ READERS: dict[str, Reader[Any]] = {
         read_groups,
         read_issues,
         read_member_state,
+        read_members,
         read_next_records,
         read_partition_range,
         read_record_timestamps,

@@ -24,13 +24,16 @@ from odradek.broker.web.console.pagination import (
     BAD_REQUEST,
     GROUP_SORT_KEYS,
     KEEP_ORDER,
+    MAX_SEARCH_LENGTH,
     ROWS_PER_PAGE,
     TOPIC_SORT_KEYS,
     ListQuery,
     ResultPage,
+    find_page,
     list_user_topics,
     paginate,
     parse_list_query,
+    parse_page,
     parse_params,
     sorted_range,
     top_groups,
@@ -46,11 +49,14 @@ from odradek.broker.web.console.peers import (
     require_group,
 )
 from odradek.broker.web.console.readers.groups import (
+    FIRST_MEMBERS,
     MAX_TIMESTAMP_LOOKUPS,
     NO_RECORD_MS,
     SHARE_GROUP_TYPE,
     STREAMS_GROUP_TYPE,
+    MemberQuery,
     read_groups,
+    read_members,
     read_record_timestamps,
 )
 from odradek.broker.web.console.readers.health import read_broker_summary
@@ -61,13 +67,14 @@ from odradek.broker.web.console.readers.resources import (
     read_topic,
 )
 from odradek.broker.web.console.readers.retention import read_retention
-from odradek.broker.web.console.readers.streams_groups import read_streams_group
+from odradek.broker.web.console.readers.streams_groups import MAX_TOPOLOGY_ROWS, read_streams_group
 from odradek.broker.web.console.schema_access import find_subjects
 from odradek.broker.web.console.serialization import select_page
 from odradek.broker.web.server import HttpError
 
 NOT_FOUND = "404 Not Found"
 MAX_NUMBER_DIGITS = 19
+GROUPS_PER_TOPIC_PAGE = 20
 SUBJECT_TIMEOUT_S = 1.0
 """A topic's page is shown without the link to a subject if the registry takes longer."""
 _SUMMED_FIELDS = [
@@ -170,6 +177,7 @@ def _merge_groups(lists: Iterable[Iterable[GroupRow]]) -> tuple[GroupRow, ...]:
 async def show_topic(page: PageContext) -> PageRenderers:
     """Show a topic's totals, settings, consumers and partitions."""
     query = parse_list_query(page.request.query, KEEP_ORDER)
+    groups_page = parse_page(params := parse_params(page.request.query), "consumers_page")
     _check_topic(page)
     if (own := await read_from(page, page.components.config.node_id, read_topic, page.name)) is None:
         raise HttpError(NOT_FOUND, "topic not found")
@@ -200,8 +208,12 @@ async def show_topic(page: PageContext) -> PageRenderers:
 
     def render_html() -> str:
         detail = build_detail()
+        group_range = find_page(groups_page, len(detail.groups), GROUPS_PER_TOPIC_PAGE)
         return page.render(
             "topic.html",
+            params=params,
+            group_range=group_range,
+            shown_groups=top_groups(detail.groups, group_range.stop)[group_range],
             page=paginate_partitions(detail),
             is_mirrored=is_mirrored,
             subjects=subjects,
@@ -279,9 +291,28 @@ def _parse_number(params: dict[str, str], name: str) -> int | None:
 async def show_group(page: PageContext) -> PageRenderers:
     """Show a group's lag, members and offsets, as its coordinator reports them."""
     query, detail = parse_list_query(page.request.query, KEEP_ORDER), await require_group(page)
-    streams = None
+    params, member_count, streams, topology_range = (
+        parse_params(page.request.query),
+        detail.group.member_count,
+        None,
+        None,
+    )
+    member_query = MemberQuery(
+        page=parse_page(params, "members_page"),
+        topic=params.get("topic", "")[:MAX_SEARCH_LENGTH],
+        partition=_parse_number(params, "partition") or 0,
+    )
+    if member_query != FIRST_MEMBERS:
+        members, member_count = await read_from(page, detail.coordinator, read_members, page.name, member_query)
+        detail = detail._replace(members=members)
     if detail.group.group_type == STREAMS_GROUP_TYPE:
-        streams = await read_from(page, detail.coordinator, read_streams_group, page.name)
+        topology_page = parse_page(params, "topology_page")
+        if streams := await read_from(
+            page, detail.coordinator, read_streams_group, page.name, member_query, topology_page
+        ):
+            topology_range = find_page(
+                topology_page, len(streams.topics) + streams.omitted_topic_count, MAX_TOPOLOGY_ROWS
+            )
     shown_page = await page.run_in_executor(lambda: _paginate_offsets(detail.offsets, query))
     offsets = await _add_lag_seconds(page, detail, shown_page.rows)
     if fetched := await find_fetched_offsets(page, shown_page.rows):
@@ -295,7 +326,10 @@ async def show_group(page: PageContext) -> PageRenderers:
             page=_paginate_offsets(offsets, query),
             has_actions=page.user.has_data_access,
             streams=streams,
-            params=parse_params(page.request.query),
+            topology_range=topology_range,
+            member_query=member_query,
+            member_count=member_count,
+            params=params,
             **shown._asdict(),
         ),
         lambda: select_page(shown, "offsets", _paginate_offsets(offsets, query)) | {"streams": streams},

@@ -14,6 +14,7 @@ from playwright.sync_api import Page, expect
 from odradek.broker.security.acl import GROUP_DESCRIBE, GROUP_READ, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS, TOPIC_READ
 from tests.integration.console.conftest import TIMEOUT_S, base_url
 from tests.integration.console.deployments import Deployment
+from tests.support.clients.consumer_groups import RawConsumerMember
 from tests.support.clients.raw_client import eventually
 from tests.support.clients.share_queue import ShareQueue
 from tests.support.clients.streams_application import COMMITTED, RECORDS, StreamsApplication
@@ -90,6 +91,36 @@ def test_from_the_topic_list_to_retention_and_groups(deployment: Deployment, use
         assert [page.request.get(path).status for path in paths] == [403, 404, 404]
 
 
+def test_every_member_and_owner_is_reachable(deployment: Deployment, user_page: Page) -> None:
+    page, topic, count = user_page, "pages-large", 55
+    deployment.allow(topic, TOPIC_DESCRIBE, GROUP_DESCRIBE)
+    with deployment.connect() as client:
+        client.create_topic(topic, count)
+        for group_id in (f"{topic}-a", f"{topic}-b")[: len(deployment.nodes)]:  # one on each coordinator
+            client.request("find_coordinator", 1, key=group_id, key_type=0)
+            members = [RawConsumerMember(client, group_id, f"member-{number:02}") for number in range(count)]
+            for member in members:
+                eventually(lambda member=member: not member.join(topic).error_code, timeout_s=TIMEOUT_S)
+
+            def is_balanced(members=members) -> bool:
+                assert not any(member.report_owned().error_code for member in members)
+                return all(sum(map(len, member.assigned.values())) == 1 for member in members)
+
+            eventually(is_balanced, timeout_s=TIMEOUT_S)
+            owners = {index: each.member_id for each in members for owned in each.assigned.values() for index in owned}
+            page.goto(f"/groups/{group_id}")
+            listed = page.locator("#members-table .member-id")
+            expect(page.locator("#offsets-table .member-id a")).to_have_count(50)
+            expect(listed).to_contain_text([member.member_id for member in members[:50]])
+            page.locator("#members").get_by_role("link", name="Next").click()
+            expect(listed).to_have_text([f"Member ID: {member.member_id}" for member in members[50:]])
+            page.locator("#offsets").get_by_role("link", name="Next").click()
+            expect(page.locator("#offsets-table .member-id a")).to_have_count(count - 50)
+            page.locator("#offsets-table .member-id a").last.click()
+            expect(listed).to_have_text([f"Member ID: {owners[count - 1]}"])
+            assert not any(member.leave().error_code for member in members)
+
+
 def test_share_group(deployment: Deployment, user_page: Page) -> None:
     name = "pages-queue"
     deployment.allow(name, TOPIC_DESCRIBE, GROUP_DESCRIBE)
@@ -99,6 +130,8 @@ def test_share_group(deployment: Deployment, user_page: Page) -> None:
         user_page.goto(f"/topics/{name}")
         user_page.get_by_role("row", name=f"{name} 5").get_by_role("link").click()
         expect(user_page.get_by_role("row", name=f"{name} 0 5 0")).to_be_visible()
+        user_page.locator("#offsets-table").get_by_role("link", name="Members").click()
+        expect(user_page.locator("#members")).to_contain_text(f"partition 0 of {name}")
         expect(user_page.locator("#members-table")).to_contain_text(f"{name}: 0")
 
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import cache, partial
 from heapq import nsmallest
 from itertools import chain, islice, repeat
+from typing import NamedTuple
 
 from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.classic.group import ClassicGroupMember
@@ -34,7 +35,7 @@ from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.model import GroupDetail, GroupEventRow, GroupRow, MemberRow, OffsetRow, UnreadGroups
-from odradek.broker.web.console.pagination import ROWS_PER_PAGE, sorted_range, top_groups
+from odradek.broker.web.console.pagination import ROWS_PER_PAGE, find_page, sorted_range, top_groups
 from odradek.broker.web.console.readers.disk import read_from_disk
 from odradek.broker.web.console.readers.next_records import read_next_records
 from odradek.broker.web.console.truncation import MAX_TEXT_LENGTH
@@ -43,8 +44,6 @@ from odradek.protocol.errors import ProtocolError
 
 Assignment = Sequence[tuple[str, Collection[int]]]
 
-MAX_SHOWN_MEMBERS = 50
-"""Members shown per group. A group can have thousands of members, each with thousands of partitions."""
 MAX_SHOWN_EVENTS = 12
 MAX_SHOWN_TOPICS = 20
 """Topics shown per assignment."""
@@ -68,6 +67,17 @@ NO_RECORD_MS = 2**63 - 1
 SHARE_GROUP_TYPE = "share"
 STREAMS_GROUP_TYPE = "streams"
 LOADING_REASON = "the group coordinator is loading"
+
+
+class MemberQuery(NamedTuple):
+    """Selects a page of a group's members. With a topic, only the members that consume one partition count."""
+
+    page: int = 1
+    topic: str = ""
+    partition: int = 0
+
+
+FIRST_MEMBERS = MemberQuery()
 
 
 async def read_groups(
@@ -234,7 +244,7 @@ async def read_group(components: MonitoredComponents, user: HttpUser, group_id: 
         user: Offsets, lag and assignments are limited to the topics that this user may describe.
 
     Returns:
-        The group with up to MAX_SHOWN_MEMBERS members and all its offsets, or None if it does not exist, the user
+        The group with its first page of members and all its offsets, or None if it does not exist, the user
         may not describe it, or the coordinators have not started. Partitions with a lag have no `lag_seconds` yet.
 
     Raises:
@@ -297,12 +307,13 @@ async def _read_group(
         raise HttpError("503 Service Unavailable", str(error) or type(error).__name__) from error
     is_visible = cache(partial(user.is_authorized, TOPIC_DESCRIBE))
     history, now_ms = components.lag_history.topics(group_id), components.clock.now_ms()
-    members, owners = await _read_members(group, coordinators.image, is_visible)
+    members, _ = await _read_member_rows(group, coordinators.image, is_visible, FIRST_MEMBERS)
     if group.group_type == SHARE_GROUP_TYPE:
         share_offsets = (await _read_share_offsets([group], coordinators, is_visible)).get(group_id, [])
         first = bisect_right(share_offsets, after, key=lambda row: _offset_key(row.topic, row.partition))
         offsets = share_offsets[first:][:max_count]
     else:
+        owners = await _find_owners(group, coordinators.image)
         first_topic = after.partition(" ")[0]
         consumed = list_consumed_topics(group, (*committed_offsets, *history))
         names = [name async for name in sliced(consumed) if name >= first_topic and is_visible(name)]
@@ -453,16 +464,53 @@ async def read_record_timestamps(
     return [get_timestamp() for get_timestamp in lookups]
 
 
-async def _read_members(
-    group: AnyGroup, image: MetadataImage, is_visible: Callable[[str], bool]
-) -> tuple[tuple[MemberRow, ...], dict[tuple[str, int], Member]]:
-    """Return the first members, and the owner of each partition that is assigned to one of them."""
-    rows = []
+async def read_members(
+    components: MonitoredComponents, user: HttpUser, group_id: str, query: MemberQuery
+) -> tuple[tuple[MemberRow, ...], int]:
+    """Return a page of a group's members, and the number of members on all pages.
+
+    `user` needs DESCRIBE on the group, and sees the assignments of the topics that this user may describe.
+    """
+    if (coordinators := components.get_coordinators()) is not None and user.is_authorized(GROUP_DESCRIBE, group_id):
+        with suppress(CoordinatorError):
+            group, is_visible = coordinators.groups.get_group(group_id), partial(user.is_authorized, TOPIC_DESCRIBE)
+            return await _read_member_rows(group, coordinators.image, cache(is_visible), query)
+    return (), 0
+
+
+async def select_members(
+    group: AnyGroup, image: MetadataImage, is_visible: Callable[[str], bool], query: MemberQuery
+) -> tuple[list[ClassicGroupMember | ConsumerGroupMember], int]:
+    """Return the page of members that `query` selects, and the number of members on all pages."""
+
+    def is_owner(member: ClassicGroupMember | ConsumerGroupMember) -> bool:
+        assigned = read_assignment(group, member, image)
+        return any(topic == query.topic and query.partition in indexes for topic, indexes in assigned)
+
+    members: list[ClassicGroupMember | ConsumerGroupMember] = list(group.members.values())
+    if query.topic:
+        members = [each async for each in sliced(members) if is_owner(each)] if is_visible(query.topic) else []
+    return members[find_page(query.page, len(members))], len(members)
+
+
+async def _find_owners(group: AnyGroup, image: MetadataImage) -> dict[tuple[str, int], Member]:
+    """Return the owner of each assigned partition that exists. A classic group's leader can assign any others."""
     owners: dict[tuple[str, int], Member] = {}
-    members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
-    async for member in sliced(list(islice(members, MAX_SHOWN_MEMBERS))):
+    members: list[ClassicGroupMember | ConsumerGroupMember] = list(group.members.values())
+    async for member in sliced(members):
+        for name, indexes in read_assignment(group, member, image):
+            if (topic := image.topics_by_name.get(name)) is not None:
+                owners.update({(name, index): member for index in indexes if 0 <= index < len(topic.partitions)})
+    return owners
+
+
+async def _read_member_rows(
+    group: AnyGroup, image: MetadataImage, is_visible: Callable[[str], bool], query: MemberQuery
+) -> tuple[tuple[MemberRow, ...], int]:
+    rows = []
+    members, total = await select_members(group, image, is_visible, query)
+    async for member in sliced(members):
         assigned = [(topic, indexes) for topic, indexes in read_assignment(group, member, image) if is_visible(topic)]
-        owners.update({(topic, index): member for topic, indexes in assigned for index in indexes})
         lines = _format_assignment(assigned)
         if isinstance(member, ClassicGroupMember):
             instance_id = member.group_instance_id
@@ -470,7 +518,7 @@ async def _read_members(
         else:
             instance_id = member.instance_id
         rows.append(MemberRow(member.member_id, instance_id, member.client_id, member.client_host, lines))
-    return tuple(rows), owners
+    return tuple(rows), total
 
 
 def read_assignment(

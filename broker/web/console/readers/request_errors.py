@@ -8,11 +8,12 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.names import is_long_name
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.model import RequestErrorRow
+from odradek.broker.web.console.pagination import ROWS_PER_PAGE
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 
-MAX_SHOWN_ERRORS = 50
+MAX_SHOWN_ERRORS = ROWS_PER_PAGE
 TRANSIENT_ERRORS = frozenset(
     (
         *(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, ErrorCode.COORDINATOR_NOT_AVAILABLE, ErrorCode.NOT_COORDINATOR),

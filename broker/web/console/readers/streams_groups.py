@@ -17,17 +17,23 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.diagnosis.groups import explain_not_ready
 from odradek.broker.web.console.model import StreamsGroupDetail, StreamsMemberRow, TopologyTopicRow
-from odradek.broker.web.console.readers.groups import MAX_SHOWN_MEMBERS
+from odradek.broker.web.console.pagination import find_page
+from odradek.broker.web.console.readers.groups import FIRST_MEMBERS, MemberQuery, select_members
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.streams import iterate_topics
 
 MAX_SHOWN_TASKS = 40
 """Tasks shown per member and role."""
 MAX_TOPOLOGY_ROWS = 200
+"""Rows per page of the topology."""
 
 
 async def read_streams_group(
-    components: MonitoredComponents, user: HttpUser, group_id: str
+    components: MonitoredComponents,
+    user: HttpUser,
+    group_id: str,
+    query: MemberQuery = FIRST_MEMBERS,
+    topology_page: int = 1,
 ) -> StreamsGroupDetail | None:
     """Read a streams group that this broker coordinates.
 
@@ -58,12 +64,15 @@ async def read_streams_group(
         )
         if role.endswith("source"):
             visible_ids.add(subtopology_id)
-    shown_members = list(islice(group.members.values(), MAX_SHOWN_MEMBERS))
-    members = [_build_member_row(member, visible_ids) async for member in sliced(shown_members)]
+    selected, _ = await select_members(group, coordinators.image, is_visible, query)
+    members = [
+        _build_member_row(each, visible_ids) async for each in sliced(selected) if isinstance(each, ConsumerGroupMember)
+    ]
+    shown_rows = rows[find_page(topology_page, len(rows), MAX_TOPOLOGY_ROWS)]
     return StreamsGroupDetail(
         members=tuple(members),
-        topics=tuple(rows[:MAX_TOPOLOGY_ROWS]),
-        omitted_topic_count=len(rows[MAX_TOPOLOGY_ROWS:]),
+        topics=tuple(shown_rows),
+        omitted_topic_count=len(rows) - len(shown_rows),
         has_hidden_topics=has_hidden_topics,
         not_ready_reason=_explain_state(group, may_name_topics=not has_hidden_topics),
     )

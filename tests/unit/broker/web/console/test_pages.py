@@ -17,7 +17,6 @@ from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.web.console.pagination import ROWS_PER_PAGE
 from odradek.broker.web.console.readers.activity import MAX_SHOWN_LOG_DIR_MOVES
-from odradek.broker.web.console.readers.groups import MAX_SHOWN_MEMBERS
 from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
@@ -305,12 +304,20 @@ async def test_group_end_offset_excludes_pending_records(harness: StatusHarness)
 
 
 async def test_truncated_lists_report_omitted_rows(harness: StatusHarness) -> None:
-    group = ConsumerGroup("g")
-    group.members.update({f"m{index}": ConsumerGroupMember(f"m{index}") for index in range(MAX_SHOWN_MEMBERS + 3)})
-    harness.groups.add(group)
     harness.moves += [fake_move(harness.host)] * (MAX_SHOWN_LOG_DIR_MOVES + 2)
-    assert "and 3 more" in (await get_page(harness, "/groups/g")).text
     assert "and 2 more" in (await get_page(harness, "/broker")).text
+
+
+async def test_every_group_of_a_topic_is_reachable(harness: StatusHarness) -> None:
+    harness.host.create("orders")
+    for number in range(45):
+        harness.groups.add(ConsumerGroup(f"group-{number:02}"), {"orders": {0: 0}})
+    query, listed = "", []
+    while query is not None:
+        links = [each for tag, each in (await get_page(harness, "/topics/orders", query)).elements if tag == "a"]
+        listed += [link["href"] for link in links if link["href"].startswith("/groups/")]
+        query = next((link["href"][1:].partition("#")[0] for link in links if link.get("rel") == "next"), None)
+    assert listed == [f"/groups/group-{number:02}" for number in range(45)]
 
 
 async def test_pages_are_available_as_json(harness: StatusHarness) -> None:

@@ -28,6 +28,7 @@ from odradek.broker.web.console.model import HealthIssue, HealthLevel, TopicRow
 from odradek.broker.web.console.peer_calls import decode_reply, encode_call, encode_reply
 from odradek.broker.web.console.peers import READERS, serve_read
 from odradek.broker.web.console.readers import groups, resources
+from odradek.broker.web.console.readers.groups import MemberQuery
 from odradek.broker.web.console.resources import merge_topics
 from odradek.broker.web.console.serialization import encode_json
 from odradek.broker.web.console.truncation import truncate_view
@@ -60,6 +61,7 @@ async def call(harness: StatusHarness, name: str, *args: Any) -> Any:
         ("read_group_range", ["unknown", ""]),
         ("read_group_range", ["g", ""]),
         ("read_groups", [None]),
+        ("read_members", ["g", MemberQuery(2, "t", 0)]),
         ("read_next_records", [["t", "unknown"], [0, 0], [4, 0], [None, 7]]),
         ("read_fetched_offsets", [["t", "unknown"], [0, 0], [7, 7]]),
         ("read_partition_range", ["t", ""]),

@@ -16,7 +16,7 @@ from odradek.broker.web.console.model import HealthIssue
 from odradek.broker.web.console.peer_calls import decode_reply, encode_call
 from odradek.broker.web.console.peers import serve_read
 from odradek.broker.web.console.readers.diagnosis import diagnose
-from odradek.broker.web.console.readers.groups import read_group
+from odradek.broker.web.console.readers.groups import MemberQuery, read_group
 from odradek.broker.web.console.readers.streams_groups import MAX_SHOWN_TASKS, MAX_TOPOLOGY_ROWS, read_streams_group
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.records.builder import build_batch
@@ -107,8 +107,10 @@ async def test_large_group_has_a_bounded_reply_for_another_broker(harness: Statu
     count = MAX_TOPOLOGY_ROWS + 3
     subtopologies = [Subtopology(str(number), source_topics=[f"t{number}"]) for number in range(count)]
     add_group(harness, *subtopologies, a={task_key(ACTIVE, str(number)): {0: 1} for number in range(count)})
-    call = encode_call("read_streams_group", "g")
+    call = encode_call("read_streams_group", "g", MemberQuery(), 1)
     detail = decode_reply(read_streams_group, await serve_read(harness.context, call, "User:a", "127.0.0.1"))
     assert detail is not None and detail == await read_streams_group(harness.context, HttpUser(), "g")
     assert (len(detail.topics), detail.omitted_topic_count) == (MAX_TOPOLOGY_ROWS, 3)
+    rest = await read_streams_group(harness.context, HttpUser(), "g", topology_page=2)
+    assert [row.topic for row in detail.topics + rest.topics] == [f"t{number}" for number in range(count)]
     assert detail.members[0].active_tasks[:-1] == tuple(f"{number}_0" for number in range(MAX_SHOWN_TASKS))

@@ -17,9 +17,9 @@ from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.monitoring.lag.peers import PeerOffsets
 from odradek.broker.partition.fetch_positions import hash_client
 from odradek.broker.web.console.model import GroupRow, MemberRow, OffsetRow
+from odradek.broker.web.console.pagination import ROWS_PER_PAGE
 from odradek.broker.web.console.readers.groups import (
     MAX_ASSIGNMENT_BYTES,
-    MAX_SHOWN_MEMBERS,
     MAX_SHOWN_PARTITIONS,
     MAX_SHOWN_TOPICS,
     read_group,
@@ -175,12 +175,12 @@ async def test_members_and_topics_are_limited(harness: StatusHarness) -> None:
         harness.host.create(f"t{number}")
     assigned = {topic_id_for(f"t{number}"): {0: 1} for number in range(MAX_SHOWN_TOPICS + 2)}
     group = ConsumerGroup("h")
-    for number in range(MAX_SHOWN_MEMBERS + 3):
+    for number in range(ROWS_PER_PAGE + 3):
         group.members[f"m{number}"] = ConsumerGroupMember(f"m{number}", assigned=assigned)
     harness.groups.add(group)
     detail = await read_group(harness.context, HttpUser(), "h")
     assert detail is not None
-    assert (len(detail.members), detail.group.member_count) == (MAX_SHOWN_MEMBERS, MAX_SHOWN_MEMBERS + 3)
+    assert (len(detail.members), detail.group.member_count) == (ROWS_PER_PAGE, ROWS_PER_PAGE + 3)
     assert detail.members[0].assignment[-2:] == (f"t{MAX_SHOWN_TOPICS - 1}: 0", "and 2 more topics")
 
 
