@@ -80,12 +80,10 @@ def test_browse_search_inspect_and_tail(deployment: Deployment, user_page: Page)
         download = page.request.get(f"/topics/{topic}/record{page.get_attribute('#value .download', 'href')}")
         assert (download.body(), download.headers["content-type"]) == (value, "application/octet-stream")
 
-        page.clock.install()
         page.goto(f"/topics/{topic}/records?start=live&key=order-7")
         page.fill("#text", "still typing")
         for count in (3, 4):
             client.append(topic, batches.build([Record(b"new", b"order-7", (), now_ms)]), count % 2)
-            page.clock.run_for(2000)
             expect(rows(page)).to_have_count(count)
         expect(page.locator("#text")).to_have_value("still typing")
         expect(page.locator("#text")).to_be_focused()
@@ -116,7 +114,6 @@ def test_compare_expand_and_download(deployment: Deployment, user_page: Page) ->
         assert [record_from_json(json.loads(line)).value for line in lines] == [each.value for each in orders[400:500]]
         assert page.request.get(f"/topics/{topic}/records?field=data.total>").status == 400
 
-        page.clock.install()
         page.goto(f"/topics/{topic}/records?start=live")
         rows(page).first.get_by_role("button").press("Enter")
         panel = page.locator("#record-1-249 + tr")
@@ -124,8 +121,7 @@ def test_compare_expand_and_download(deployment: Deployment, user_page: Page) ->
         expect(panel).to_contain_text(MARKUP)
         panel.get_by_role("link", name="Hex").first.click()
         client.append(topic, batches.build(orders[500:]))
-        page.clock.run_for(2000)
-        expect(page.locator(".record-key")).to_have_text([f"int64 {n}" for n in (*range(560, 510, -1), 500)])
+        expect(page.locator(".record-key")).to_have_text([f"int64 {n}" for n in range(560, 450, -1)])
         expect(panel).to_contain_text("7b 22 73")
         page.click("#record-1-249 .record-value")
         expect(page.locator(".record-panel")).to_have_count(0)
@@ -162,6 +158,27 @@ def test_sending_again_keeps_every_byte(deployment: Deployment, user_page: Page)
     page.fill("#key", next(key for key in "abcdef" if partition_for_key(key.encode(), 2) == 0))
     page.get_by_role("button", name="Produce record").click()
     expect(page.locator(".banner.ok")).to_contain_text("partition 0")
+
+
+def test_time_and_direction_are_kept_as_the_user_chose_them(deployment: Deployment, user_page: Page) -> None:
+    page, topic, start_s = user_page, "records-direction", int(time.time()) - 60
+    with deployment.connect() as client:
+        client.create_topic(topic)
+        client.append(topic, batches.build([Record(b"v", b"k", (), (start_s + n) * 1000) for n in range(4)]))
+    deployment.allow(topic, TOPIC_READ)
+    offsets, middle = page.locator(".record-offset"), str(start_s + 2)
+    page.goto(f"/topics/{topic}/records?start=oldest&time={middle}")
+    expect(offsets).to_have_text(["2", "3"])
+    expect(page.locator("#seek-time")).to_contain_text(time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(start_s + 2)))
+    page.get_by_role("link", name="Records before this time").click()
+    expect(offsets).to_have_text(["1", "0"])
+    for label, expected in ((None, ["1", "0"]), ("Oldest first", ["2", "3"]), ("Newest first", ["1", "0"])):
+        if label:
+            page.select_option("#start", label=label)
+        search(page, key="k", time=middle)
+        expect(offsets).to_have_text(expected)
+    search(page, time=middle, offset="1")
+    expect(page.locator("#reason")).to_be_visible()
 
 
 def test_transactions_are_marked(deployment: Deployment, user_page: Page) -> None:

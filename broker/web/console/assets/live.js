@@ -54,13 +54,33 @@ const applyTimeZone = (() => {
   return apply;
 })();
 
+// Returns a page of the console as a document, or throws an error whose message is the cause as a sentence.
+async function fetchPage(url) {
+  const TIMEOUT_MS = 30000;
+  let response, text;
+  try {
+    response = await fetch(url, { headers: { Accept: "text/html" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
+    text = await response.text();
+  } catch (error) {
+    throw new Error(error.name === "TypeError" ? "The broker cannot be reached." : "The broker is not responding.");
+  }
+  if (response.status === 401 || (response.redirected && new URL(response.url).pathname.endsWith("/login"))) {
+    throw Object.assign(new Error("Your login has ended."), { needsLogin: true });
+  }
+  const page = new DOMParser().parseFromString(text, "text/html");
+  if (!response.ok || !page.querySelector("footer time")) {
+    const isPlainText = response.headers.get("Content-Type")?.startsWith("text/plain");
+    const reason = page.querySelector("#reason")?.textContent;
+    throw new Error(reason ?? `The response was HTTP ${response.status}${isPlainText ? ": " + text.slice(0, 200).trim() : ""}.`);
+  }
+  applyTimeZone(page);
+  return page;
+}
+
 // Expands a row of the record list with parts of the record's own page.
 (() => {
   async function loadDetails(url) {
-    const response = await fetch(url, { headers: { Accept: "text/html" } });
-    const main = new DOMParser().parseFromString(await response.text(), "text/html").querySelector("main");
-    if (!response.ok) return [main.querySelector("#reason").textContent];
-    applyTimeZone(main);
+    const main = (await fetchPage(url)).querySelector("main");
     const parts = ["#value", "#key", "#headers", "#record .banner", ".record-links"].flatMap((name) => main.querySelector(name) ?? []);
     for (const link of main.querySelectorAll("a")) link.href = new URL(link.getAttribute("href"), url);
     // Several rows can be open, and ids and landmarks must be unique.
@@ -73,7 +93,7 @@ const applyTimeZone = (() => {
   }
 
   async function showDetails(panel, url) {
-    panel.replaceChildren(...(await loadDetails(url).catch(() => ["The record could not be loaded."])));
+    panel.replaceChildren(...(await loadDetails(url).catch((error) => [error.message])));
   }
 
   document.getElementById("records")?.addEventListener("click", async (event) => {
@@ -111,18 +131,20 @@ addEventListener("click", ({ target }) => {
 
 (() => {
   const REFRESH_INTERVAL_MS = 5000;
+  const SILENCE_MS = 10000;
   const pauseButton = document.getElementById("pause");
   if (!pauseButton) return; // the page does not refresh
   const region = document.querySelector("[data-refresh-url]");
+  const errorBanner = document.getElementById("refresh-error");
+  const isExpanded = (row) => row.querySelector('[aria-expanded="true"]');
   let timer = 0;
   let isRefreshing = false;
   let isPaused = false;
 
   // Pairs rows by id. An expanded row stays, even after newer records have pushed it off the list.
   function patchRows(body, source) {
-    const isExpanded = (row) => row.querySelector('[aria-expanded="true"]');
     for (const row of [...body.rows]) {
-      if (row.id && !source.rows.namedItem(row.id) && !isExpanded(row)) row.remove();
+      if (row.className !== "record-details" && !source.rows.namedItem(row.id) && !isExpanded(row)) row.remove();
     }
     let next = body.firstElementChild;
     for (const sourceRow of source.rows) {
@@ -132,12 +154,28 @@ addEventListener("click", ({ target }) => {
     }
   }
 
+  // Adds the new rows of a live tail, updates those in its template, and drops the oldest ones unless they are expanded.
+  function prependRows(body, source) {
+    for (const update of source.querySelector("template")?.content.children ?? []) {
+      const cell = document.getElementById(update.id)?.querySelector(".record-value, .record-cell");
+      if (cell) patch(cell, update.cells[cell.cellIndex]);
+    }
+    body.prepend(...source.rows);
+    for (const row of [...body.querySelectorAll(":scope > tr[id]")].slice(source.dataset.maxRows)) {
+      if (row.nextElementSibling?.className === "record-gap") row.nextElementSibling.remove();
+      if (!isExpanded(row)) row.remove();
+    }
+    for (const gap of [...body.querySelectorAll(".record-gap")].slice(source.dataset.maxRows)) gap.remove();
+  }
+
   // Updates `node` to match `source`. Children are paired by position.
   function patch(node, source) {
     if (node.nodeType !== source.nodeType || node.nodeName !== source.nodeName) {
       node.replaceWith(source.cloneNode(true));
     } else if (node.nodeType === Node.TEXT_NODE) {
       if (node.data !== source.data) node.data = source.data;
+    } else if (source.dataset?.maxRows) {
+      prependRows(node, source);
     } else if (node.dataset?.keyed !== undefined) {
       patchRows(node, source);
     } else if (node.nodeType === Node.ELEMENT_NODE) {
@@ -158,29 +196,47 @@ addEventListener("click", ({ target }) => {
     }
   }
 
+  function showLiveState(text) {
+    const badge = document.getElementById("live-state");
+    if (badge) Object.assign(badge, { textContent: text, className: "badge warning" });
+  }
+
+  // Withdraws every claim about the present. The next successful refresh restores them.
+  function showFailure({ message, needsLogin }) {
+    const HEADLINE = "Not updating";
+    const heading = document.getElementById("health-title");
+    if (heading) heading.textContent = "Status unknown";
+    if (errorBanner.hidden) document.title = `${HEADLINE} · ${document.title.replace(heading ? /^.*? · / : "", "")}`;
+    showLiveState("interrupted");
+    document.documentElement.classList.add("stale");
+    // Screen readers announce every write to a live region.
+    if (!errorBanner.hidden && errorBanner.textContent.includes(message)) return;
+    const create = (name, properties) => Object.assign(document.createElement(name), properties);
+    const time = document.querySelector("footer time").cloneNode(true);
+    errorBanner.replaceChildren(create("strong", { textContent: `${HEADLINE}.` }), ` ${message} The data shown is from `, time, ". ");
+    if (needsLogin) errorBanner.append(create("a", { textContent: "Log in again", href: location.pathname + location.search }));
+    errorBanner.hidden = false;
+  }
+
   async function refresh() {
     if (isRefreshing || region?.dataset.refreshUrl === "") return;
     isRefreshing = true;
     let delayMs = REFRESH_INTERVAL_MS;
+    const silenceTimer = setTimeout(showFailure, SILENCE_MS, new Error("The broker is not responding."));
     try {
-      const response = await fetch(region?.dataset.refreshUrl ?? location.href, { headers: { Accept: "text/html" } });
-      if (!response.ok) throw new Error(await response.text());
-      const page = new DOMParser().parseFromString(await response.text(), "text/html");
-      applyTimeZone(page);
+      const page = await fetchPage(region?.dataset.refreshUrl ?? location.href);
       document.title = page.title;
       for (const selector of [region ? "[data-refresh-url]" : "main", "footer"]) {
         patch(document.querySelector(selector), page.querySelector(selector));
       }
       delayMs = refreshDelayMs();
       document.documentElement.classList.remove("stale");
-    } catch {
-      document.documentElement.classList.add("stale");
-      const status = document.getElementById("refresh-error");
-      const message = "Refresh failed.";
-      status.hidden = false;
-      // Screen readers announce every write to a live region.
-      if (status.textContent !== message) status.textContent = message;
+      errorBanner.hidden = true;
+      if (isPaused) showLiveState("paused");
+    } catch (error) {
+      showFailure(error);
     }
+    clearTimeout(silenceTimer);
     isRefreshing = false;
     scheduleRefresh(delayMs);
   }
@@ -198,8 +254,9 @@ addEventListener("click", ({ target }) => {
   pauseButton.addEventListener("click", () => {
     isPaused = !isPaused;
     pauseButton.textContent = isPaused ? "Resume" : "Pause";
-    if (isPaused) clearTimeout(timer);
-    else refresh();
+    if (!isPaused) return refresh();
+    clearTimeout(timer);
+    showLiveState("paused");
   });
   document.addEventListener("visibilitychange", () => {
     if (!document.hidden && !isPaused) refresh();

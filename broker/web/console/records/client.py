@@ -97,15 +97,20 @@ class TopicClient:
         return parse_fetch(response).get(TopicPartition(self._topic, partition))
 
     async def prefetch(self, offsets: dict[int, int], max_bytes: int) -> None:
-        """Fetch several partitions with one request per leader, and keep the results that have records for `fetch`."""
+        """Fetch several partitions together, and keep the results for `fetch`, which reports any errors."""
         self._prefetched.clear()
+        for index, result in (await self.fetch_many(offsets, max_bytes)).items():
+            self._prefetched[index, offsets[index]] = result
+
+    async def fetch_many(self, offsets: dict[int, int], max_bytes: int) -> dict[int, PartitionData]:
+        """Fetch with one request per leader, and return the results that have records. Errors are ignored."""
+        results: dict[int, PartitionData] = {}
         for leader, indexes in (await self._group_by_leader(offsets, {})).items():
             request = self._build_fetch({index: offsets[index] for index in indexes}, max_bytes)
-            with suppress(HttpError):  # `fetch` reports it
+            with suppress(HttpError):
                 response = await self._client.request(request, node_id=leader, version=MAX_FETCH_VERSION)
-                for (_, index), result in parse_fetch(response).items():
-                    if result.records:
-                        self._prefetched[index, offsets[index]] = result
+                results |= {index: result for (_, index), result in parse_fetch(response).items() if result.records}
+        return results
 
     def _build_fetch(self, offsets: dict[int, int], max_bytes: int) -> FetchRequest:
         positions = {TopicPartition(self._topic, index): offset for index, offset in offsets.items()}
@@ -120,17 +125,20 @@ class TopicClient:
                 errors[index] = str(error)
         return by_leader
 
-    async def find_open_transactions(self, partition: int) -> dict[int, int]:
-        """Return the first offset of each open transaction by producer id, or raise PartitionUnavailable."""
-        request = DescribeProducersRequest(topics=[TopicRequest(name=self._topic, partition_indexes=[partition])])
-        result = (await self._request(partition, request)).topics[0].partitions[0]
-        if result.error_code:
-            raise PartitionUnavailable(ErrorCode.for_code(result.error_code).name)
-        return {
-            producer.producer_id: producer.current_txn_start_offset
-            for producer in result.active_producers
-            if producer.current_txn_start_offset >= 0
-        }
+    async def find_open_transactions(self, partitions: Iterable[int]) -> dict[int, dict[int, int]]:
+        """Return the first offset of each open transaction by partition and producer id. Errors are ignored."""
+        first_offsets = {}
+        for leader, indexes in (await self._group_by_leader(partitions, {})).items():
+            request = DescribeProducersRequest(topics=[TopicRequest(name=self._topic, partition_indexes=indexes)])
+            with suppress(HttpError):
+                async for result in sliced((await self._client.request(request, node_id=leader)).topics[0].partitions):
+                    if not result.error_code:
+                        first_offsets[result.partition_index] = {
+                            producer.producer_id: producer.current_txn_start_offset
+                            for producer in result.active_producers
+                            if producer.current_txn_start_offset >= 0
+                        }
+        return first_offsets
 
     async def _request(self, partition: int, message: Any, version: int | None = None) -> Any:
         try:

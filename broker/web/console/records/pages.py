@@ -23,7 +23,7 @@ from odradek.broker.share.dead_letter_records import (
     TOPIC_HEADER,
 )
 from odradek.broker.web.console.context import PageContext, PageRenderers
-from odradek.broker.web.console.pagination import parse_params
+from odradek.broker.web.console.pagination import BAD_REQUEST, parse_params
 from odradek.broker.web.console.records.client import TopicClient
 from odradek.broker.web.console.records.content import Content, Preview, format_content, format_error, preview, to_text
 from odradek.broker.web.console.records.decoding import RecordDecoder, find_schemas
@@ -45,6 +45,7 @@ from odradek.broker.web.console.records.scan import (
     RecordScanner,
     ScanState,
 )
+from odradek.broker.web.console.records.tail import Tail, TailView
 from odradek.broker.web.console.schema_access import open_schemas
 from odradek.broker.web.policy import require_data_access
 from odradek.broker.web.server import HttpError, HttpResponse
@@ -66,6 +67,7 @@ MIN_CURSORS = 8
 MAX_RECORD_ATTEMPTS = 10
 """The number of request budgets that reading one record may use, as when it must be downloaded."""
 FIRST_RECORDS_TIME_S = 5.0
+MAX_CLOCK_SKEW_MS = 1_000
 MAX_SHOWN_ERRORS = 10
 MAX_HEADER_BYTES = 1024
 NOT_FOUND = "404 Not Found"
@@ -90,6 +92,8 @@ class RecordList(NamedTuple):
     """Whether the cursor had expired."""
     unsearched_reason: str = ""
     """Why the search may have missed records whose contents it could not decode."""
+    tail: TailView | None = None
+    """Set in a live tail, whose `rows` are those since the previous poll."""
 
 
 class DeadLetterSource(NamedTuple):
@@ -128,18 +132,25 @@ class CursorCache:
     """The most recently used scan states. The positions in thousands of partitions would not fit into a URL."""
 
     def __init__(self) -> None:
-        self._entries = LruCache[tuple[Hashable, str], ScanState](MAX_CURSOR_WEIGHT)
+        self._entries = LruCache[tuple[Hashable, str], ScanState | Tail](MAX_CURSOR_WEIGHT)
 
-    def add(self, owner: Hashable, state: ScanState) -> str:
+    def add(self, owner: Hashable, state: ScanState | Tail) -> str:
         """Store a state, which must not change afterwards, and return its cursor."""
         cursor = secrets.token_urlsafe(9)
-        weight = len(state.ranges) + ROW_WEIGHT * (1 + len(state.matches) + len(state.earlier_rows))
+        if isinstance(state, Tail):
+            weight = len(state.positions) + len(state.skipped_ranges) + ROW_WEIGHT * (1 + len(state.unsettled_rows))
+        else:
+            weight = len(state.ranges) + ROW_WEIGHT * (1 + len(state.matches))
         self._entries.put((owner, cursor), state, min(weight, MAX_CURSOR_WEIGHT // MIN_CURSORS))
         return cursor
 
-    def get(self, owner: Hashable, cursor: str) -> ScanState | None:
+    def get(self, owner: Hashable, cursor: str) -> ScanState | Tail | None:
         """Return a stored state, or None if it has been evicted or belongs to another owner."""
         return self._entries.get((owner, cursor))
+
+    def remove(self, owner: Hashable, cursor: str) -> None:
+        """Forget a state, if it is stored."""
+        self._entries.pop((owner, cursor))
 
 
 class _Topic(NamedTuple):
@@ -151,6 +162,18 @@ class _Topic(NamedTuple):
     may_read_pending: bool
     client: TopicClient
     decoder: RecordDecoder | None
+    principal: str
+    now_ms: int
+
+    def get_cursor_owner(self, query: RecordQuery) -> Hashable:
+        return self.principal, self.topic_id, self.may_read_pending, query
+
+    def create_scan(self, query: RecordQuery, partition_count: int) -> ScanState:
+        state = ScanState(is_backward=query.is_newest_first)
+        if state.is_backward or not self.is_scheduled:
+            state.horizon_ms = self.now_ms + MAX_CLOCK_SKEW_MS
+        state.finds_late_records = state.is_backward and partition_count > 1 and not self.is_scheduled
+        return state
 
     def parse_partition(self, text: str) -> int:
         partition = parse_number(text, "partition")
@@ -176,7 +199,7 @@ class RecordBrowser:
         try:
             if download := parse_params(page.request.query).get("download"):
                 return await self._download(page, topic, query._replace(markers="", columns=""), download == "all")
-            records = await self._find_records(page, topic, query, cursor)
+            records = await (self._poll_tail if query.is_live else self._find_records)(page, topic, query, cursor)
         except HttpError as failure:
             if not page.request.accept.startswith("text/html"):
                 raise
@@ -189,6 +212,7 @@ class RecordBrowser:
             max_download_records=MAX_DOWNLOAD_RECORDS,
             columns=split_columns(query.columns),
             is_first_page=not cursor,
+            seek_ms=parse_time_ms(query.time, topic.now_ms) if query.time and not (error or cursor) else None,
             records=records,
             error=error,
         ).html
@@ -198,7 +222,7 @@ class RecordBrowser:
         """Export the records that a read_committed consumer sees, or else all that the list shows."""
         topic = topic._replace(may_read_pending=topic.may_read_pending and includes_all)
         async with self._downloads:
-            state = await _start_scan(topic, query, None)
+            state = await _start_scan(topic, query)
             state.includes_aborted = state.includes_unstable = includes_all
             download = RecordDownload(page, state, topic.decoder)
             body = await download.run(partial(self._scan, page, topic, query))
@@ -206,29 +230,40 @@ class RecordBrowser:
         return HttpResponse("200 OK", "application/x-ndjson", body, file_name=file_name)
 
     async def _find_records(self, page: PageContext, topic: _Topic, query: RecordQuery, cursor: str) -> RecordList:
-        owner = page.user.principal, topic.topic_id, topic.may_read_pending, query
+        owner = topic.get_cursor_owner(query)
         previous = self._cursors.get(owner, cursor)
-        if previous is None or (query.is_live and previous.is_page_complete):
-            state = await _start_scan(topic, query, previous)
-        else:
-            state = previous.resume()
+        state = previous.resume() if isinstance(previous, ScanState) else await _start_scan(topic, query)
         await self._scan(page, topic, query, state)
-        remaining_count = state.count_remaining_offsets(includes_failed=False)
-        next_url = query.url() if query.is_live else None  # without a filter, each poll lists the newest records again
-        if not state.is_page_complete or (query.is_search if query.is_live else remaining_count):
-            next_url = query.url(cursor=self._cursors.add(owner, state))
-        return RecordList(
-            rows=state.list_rows(),
-            is_complete=state.is_page_complete,
-            next_url=next_url,
-            scanned_count=state.offset_count - state.count_remaining_offsets(includes_failed=True),
-            offset_count=state.offset_count,
-            hidden_count=state.hidden_count,
-            errors=sorted(state.errors.items())[:MAX_SHOWN_ERRORS],
-            error_count=len(state.errors),
-            has_restarted=bool(cursor) and previous is None,
-            unsearched_reason=state.unsearched_reason,
+        has_more = not state.is_page_complete or state.count_remaining_offsets(includes_failed=False)
+        next_url = query.url(cursor=self._cursors.add(owner, state)) if has_more else None
+        return _build_list(state, next_url, has_restarted=bool(cursor) and previous is None)
+
+    async def _poll_tail(self, page: PageContext, topic: _Topic, query: RecordQuery, cursor: str) -> RecordList:
+        owner = topic.get_cursor_owner(query)
+        if isinstance(previous := self._cursors.get(owner, cursor), Tail):
+            self._cursors.remove(owner, previous.previous_cursor)  # its response has arrived
+            tail = previous.resume(cursor)
+        else:
+            tail = Tail(has_restarted=bool(cursor))
+        state = await _start_scan(topic, query)
+        view = await tail.poll(
+            topic.client,
+            state,
+            scan=partial(self._scan, page, topic, query),
+            link=partial(self._link_ranges, topic, query._replace(start=""), state.delivery_watermarks),
+            partition_count=topic.partition_count,
+            includes_markers=bool(query.markers),
         )
+        records = _build_list(state, query.url(cursor=self._cursors.add(owner, tail)), has_restarted=tail.has_restarted)
+        return records._replace(is_complete=True, tail=view)
+
+    def _link_ranges(
+        self, topic: _Topic, query: RecordQuery, delivery_watermarks: dict[int, int], ranges: Mapping[int, range]
+    ) -> str:
+        state = topic.create_scan(query, len(ranges))
+        state.ranges = {partition: OffsetRange(each.start, each.stop, window=1) for partition, each in ranges.items()}
+        state.offset_count, state.delivery_watermarks = sum(map(len, ranges.values())), delivery_watermarks
+        return query.url(cursor=self._cursors.add(topic.get_cursor_owner(query), state))
 
     async def _scan(
         self,
@@ -298,7 +333,7 @@ class RecordBrowser:
     async def _find_record(self, page: PageContext, topic: _Topic, params: Mapping[str, str]) -> StoredRecord:
         query = RecordQuery(partition=params.get("partition", ""), offset=params.get("offset", ""), markers="1")
         partition, offset = topic.parse_partition(query.partition), parse_number(query.offset, "offset")
-        state = await _start_scan(topic, query, None)
+        state = await _start_scan(topic, query)
         if remaining := state.ranges.get(partition):
             state.ranges[partition] = remaining._replace(end=min(remaining.end, offset + 1))
         found: list[tuple[BatchHeader, RecordView]] = []
@@ -333,18 +368,37 @@ def _open_topic(page: PageContext) -> _Topic:
         may_read_pending=user.is_authorized(TOPIC_ALTER_CONFIGS, name),
         client=TopicClient(page.client, name),
         decoder=RecordDecoder(access) if (access := open_schemas(page)) else None,
+        principal=user.principal,
+        now_ms=page.components.clock.now_ms(),
     )
 
 
-async def _start_scan(topic: _Topic, query: RecordQuery, previous_poll: ScanState | None) -> ScanState:
-    """Find the offset ranges that a query covers. A live search continues where its previous poll ended."""
+def _build_list(state: ScanState, next_url: str | None, *, has_restarted: bool) -> RecordList:
+    return RecordList(
+        rows=state.list_rows(),
+        is_complete=state.is_page_complete,
+        next_url=next_url,
+        scanned_count=state.offset_count - state.count_remaining_offsets(includes_failed=True),
+        offset_count=state.offset_count,
+        hidden_count=state.hidden_count,
+        errors=sorted(state.errors.items())[:MAX_SHOWN_ERRORS],
+        error_count=len(state.errors),
+        has_restarted=has_restarted,
+        unsearched_reason=state.unsearched_reason,
+    )
+
+
+async def _start_scan(topic: _Topic, query: RecordQuery) -> ScanState:
+    """Find the offset ranges that a query covers."""
     partitions = [topic.parse_partition(query.partition)] if query.partition else range(topic.partition_count)
-    client, state = topic.client, ScanState(is_backward=query.is_newest_first)
+    client, state = topic.client, topic.create_scan(query, len(partitions))
+    if bool(query.offset) + bool(query.time) + query.is_live > 1:
+        raise HttpError(BAD_REQUEST, "Choose only one of an offset, a time and Live tail.")
     seek_offsets = {}
     if query.is_seek and query.offset:
         seek_offsets = dict.fromkeys(partitions, parse_number(query.offset, "offset"))
     elif query.is_seek:
-        seek_offsets = await client.list_offsets(partitions, parse_time_ms(query.time), state.errors)
+        seek_offsets = await client.list_offsets(partitions, parse_time_ms(query.time, topic.now_ms), state.errors)
     starts = await client.list_offsets(partitions, EARLIEST, state.errors)
     ends = await client.list_offsets(partitions, LATEST, state.errors)
     if topic.is_scheduled:
@@ -353,20 +407,16 @@ async def _start_scan(topic: _Topic, query: RecordQuery, previous_poll: ScanStat
             state.delivery_watermarks, ends = ends, log_ends
         else:
             state.hidden_count = sum(end - ends[partition] for partition, end in log_ends.items())
-    previous_ends = {} if previous_poll is None else previous_poll.log_ends
     window = 1 + 2 * PAGE_SIZE // len(partitions)
     async for partition, end in sliced(ends.items()):
         start = starts[partition]
         if query.is_seek:
             position = end if seek_offsets[partition] < 0 else min(max(seek_offsets[partition], start), end)
             start, end = (start, position) if state.is_backward else (position, end)
-        elif query.is_live:
-            start = min(max(start, previous_ends.get(partition, end - PAGE_SIZE)), end)
         if start < end:
             state.ranges[partition] = OffsetRange(start, end, window)
             state.offset_count += end - start
-    state.log_ends = previous_ends | ends
-    state.earlier_rows = () if previous_poll is None else previous_poll.list_rows()
+    state.log_ends = ends
     return state
 
 

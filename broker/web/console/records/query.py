@@ -7,13 +7,14 @@ from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urlencode
 
+from odradek.broker.admin import parsing
+from odradek.broker.admin.errors import OperationError
 from odradek.broker.client.expressions import InvalidExpression
 from odradek.broker.client.record_filter import ContentFilter
 from odradek.broker.web.console.pagination import BAD_REQUEST, parse_params
 from odradek.broker.web.console.records.content import is_cheap_to_parse
 from odradek.broker.web.console.records.matching import NOT_DECODED, Decoded
 from odradek.broker.web.server import HttpError
-from odradek.config.durations import parse_iso_datetime_ms
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.varint import encode_varint
 from odradek.protocol.records.view import Headers, RecordView
@@ -42,7 +43,7 @@ class RecordQuery(NamedTuple):
     """Expressions that are shown instead of the value, separated by commas."""
     partition: str = ""
     start: str = ""
-    """"oldest", "live", or empty for the newest records. An offset or time takes precedence over "oldest"."""
+    """"newest", "oldest" or "live". The default is "oldest" with an offset or time, and otherwise "newest"."""
     offset: str = ""
     time: str = ""
     before: str = ""
@@ -68,7 +69,7 @@ class RecordQuery(NamedTuple):
     @property
     def is_newest_first(self) -> bool:
         """Whether the log is read backwards."""
-        return bool(self.before) if self.is_seek else self.start != "oldest"
+        return bool(self.before) or self.start == "newest" if self.is_seek else self.start != "oldest"
 
     def url(self, **changes: str) -> str:
         """Return the relative URL of this list with some parameters changed or added."""
@@ -83,21 +84,18 @@ def parse_record_query(query_string: str) -> tuple[RecordQuery, str]:
 
 def parse_number(text: str, name: str) -> int:
     """Parse a partition or offset, which may have been copied with thousands separators, or raise HttpError."""
-    digits = text.strip().replace(",", "")
-    if not (digits.isascii() and digits.isdigit() and len(digits) <= 19 and int(digits) < 2**63):
+    number = parsing.parse_integer(text)
+    if number is None or not 0 <= number <= parsing.MAX_OFFSET:
         raise HttpError(BAD_REQUEST, f"The {name} must be a whole number that is not negative.")
-    return int(digits)
+    return number
 
 
-def parse_time_ms(text: str) -> int:
-    """Parse epoch milliseconds or an ISO 8601 time, which defaults to UTC, or raise HttpError."""
-    text = text.strip()
-    if text.isdigit():
-        return parse_number(text, "time")
-    time_ms = parse_iso_datetime_ms(text.removesuffix(" UTC"))
-    if time_ms is None:
-        raise HttpError(BAD_REQUEST, "The time must look like 2026-01-31 14:05, or be epoch milliseconds.")
-    return max(time_ms, 0)
+def parse_time_ms(text: str, now_ms: int) -> int:
+    """Parse a time or an age, or raise HttpError."""
+    try:
+        return parsing.parse_time_ms(text, now_ms=now_ms)
+    except OperationError as error:
+        raise HttpError(BAD_REQUEST, f"{error}.") from None
 
 
 class RecordFilter:

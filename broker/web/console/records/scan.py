@@ -4,6 +4,9 @@ A page holds the first records, in the order of a merge by timestamp that keeps 
 step fetches from the partition that is furthest behind in that order, until no partition can improve the page. A log is
 read backwards in windows whose size adapts to the record size.
 
+In the merge, a record has the latest timestamp that its partition had reached. A late record, whose own timestamp is
+older, therefore stays among its neighbors instead of moving all earlier records to a later page.
+
 Batches are searched on the event loop in very short time slices. A thread would compete for the GIL, which costs the
 loop a switch interval after each of its system calls. Only large batches are decompressed in a thread, which releases
 the GIL.
@@ -17,10 +20,11 @@ from __future__ import annotations
 import asyncio
 from bisect import insort
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from heapq import heapify, heappop, heappush, nsmallest
+from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -43,7 +47,7 @@ from odradek.broker.web.console.records.matching import ASSUMED_MATCH, NOT_DECOD
 from odradek.broker.web.console.records.query import RecordFilter
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import PartitionData
-from odradek.protocol.messages.list_offsets import EARLIEST, EARLIEST_LOCAL
+from odradek.protocol.messages.list_offsets import EARLIEST, EARLIEST_LOCAL, MAX_TIMESTAMP
 from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, TimestampType, has_valid_crc, iter_batches
 from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.control import AbortedBatchTracker, ControlRecordType, parse_control_type
@@ -76,6 +80,8 @@ MAX_CANDIDATE_WEIGHT = 2 << 20
 MATCH_WEIGHT, POSSIBLE_MATCH_WEIGHT = MAX_CANDIDATE_WEIGHT // PAGE_SIZE, 400
 MAX_EMPTY_FETCHES = 3
 EMPTY_FETCH_BACKOFF_S = 0.02
+LATE_MS, SEARCH_LATE_MS = 1_000, 60_000
+"""A fetch that goes back further in time is checked for late records. The check costs as much as a search's fetch."""
 _BEFORE_ALL_TIMES = -(2**65)
 _RANK = attrgetter("rank")
 _MARK_BY_CONTROL_TYPE: dict[int, str] = {ControlRecordType.COMMIT: "commit", ControlRecordType.ABORT: "abort"}
@@ -95,7 +101,7 @@ class RecordRow(NamedTuple):
     value: Preview | None = None
     producer_id: int = -1
     marks: tuple[str, ...] = ()
-    """Any of tombstone, aborted, open, unstable, pending, commit, abort and control. See record_macros.html."""
+    """Keys of MARKS in record_macros.html."""
     error: str = ""
     cells: tuple[str, ...] = ()
     """The chosen columns. Empty if the value is null or too large to parse."""
@@ -141,8 +147,10 @@ class ScanState:
     matches: list[Match] = field(default_factory=list)
     """The best candidates for the page, in order."""
     is_page_complete: bool = False
-    earlier_rows: tuple[RecordRow, ...] = ()
-    """The rows that previous polls of a live search found."""
+    horizon_ms: int = 2**63 - 1
+    """Later timestamps are in the future, and do not affect the order of other records."""
+    finds_late_records: bool = False
+    """Whether a backward scan looks up the timestamps before the batches that it has fetched."""
     unsearched_reason: str = ""
     """Why the search may have missed records whose contents it could not decode."""
     registry_error: str = ""
@@ -154,7 +162,7 @@ class ScanState:
 
     def list_rows(self) -> tuple[RecordRow, ...]:
         """Return the rows of the page."""
-        return (*(match.row for match in self.matches), *self.earlier_rows)[: self.page_size]
+        return tuple(match.row for match in self.matches)
 
     def count_remaining_offsets(self, *, includes_failed: bool) -> int:
         """Return the number of offsets that neither this nor an earlier page has covered."""
@@ -172,18 +180,22 @@ class ScanState:
         return replace(state, unsearched_reason="", registry_error="") if self.is_page_complete else state
 
 
-class _Batch(NamedTuple):
+class FetchedBatch(NamedTuple):
+    """A batch at `position` in the `data` of a fetch response."""
+
     data: bytes
     position: int
     header: BatchHeader
     is_aborted: bool
     is_stable: bool
+    reached_ms: int = _BEFORE_ALL_TIMES
+    """The latest known timestamp before the batch."""
 
 
 class _Candidates(NamedTuple):
     """The records of a batch that match, or that may match once they are decoded, in reading order."""
 
-    batch: _Batch
+    batch: FetchedBatch
     records: Sequence[RecordView] = ()
     weight: int = 0
     needs_decoding: bool = False
@@ -231,6 +243,9 @@ class RecordScanner:
         self._sign = -1 if state.is_backward else 1
         self._deadline_s = self._time_slice_end_s = 0.0
         self._bytes_read = 0
+        self._match_weight = MATCH_WEIGHT * PAGE_SIZE // max(state.page_size, PAGE_SIZE)
+        self._newest_offsets: dict[int, int] | None = None
+        self._reached: dict[int, tuple[int, int]] = {}  # by partition, a timestamp and the offset that reached it
 
     async def run(self) -> None:
         """Scan until the page is complete or the limits of one request are reached. Each call makes some progress.
@@ -355,14 +370,53 @@ class RecordScanner:
             raise PartitionUnavailable(ErrorCode.for_code(result.error_code).name)
         elif result.high_watermark < remaining.end:
             self._update(partition, end=result.high_watermark)
+            self._state.log_ends = self._state.log_ends | {partition: result.high_watermark}
         elif result.records:
             self._update(partition, fetch_bytes=min(4 * remaining.fetch_bytes, MAX_FETCH_BYTES), empty_fetches=0)
+            reached_ms = _BEFORE_ALL_TIMES
+            if self._state.finds_late_records and (first := next(iter_fetched_batches(result), None)):
+                with suppress(PartitionUnavailable):
+                    reached_ms = await self._find_reached_time(partition, first.header)
             async with self._decode_lock:
-                deferred = await self._read_batches(partition, offset, result)
+                deferred = await self._read_batches(partition, offset, result, reached_ms)
             if deferred:
                 await self._decode_and_add(partition, deferred)
         else:
             await self._handle_empty_fetch(partition, offset)
+
+    async def _find_reached_time(self, partition: int, header: BatchHeader) -> int:
+        """Return the latest timestamp before a batch if it is much later than the batch's first one."""
+        reached_ms, offset = self._reached.get(partition, (0, header.base_offset))
+        if offset < header.base_offset:
+            return reached_ms
+        high_ms = min(-self._ranges[partition].time_rank, self._state.horizon_ms)
+        low_ms = _get_first_timestamp(header) + (SEARCH_LATE_MS if self._filter.is_search else LATE_MS)
+        if not 0 <= low_ms < high_ms or header.base_offset == 0:
+            return _BEFORE_ALL_TIMES
+        if self._newest_offsets is None:  # saves a lookup for each idle partition
+            many = self._ranges if len(self._ranges) > PREFETCH_PARTITIONS else ()
+            self._newest_offsets = await self._client.list_offsets(many, MAX_TIMESTAMP, {})
+        if (
+            header.max_timestamp < low_ms
+            and header.base_offset <= self._newest_offsets.get(partition, -1) < header.next_offset
+        ):
+            return _BEFORE_ALL_TIMES
+
+        async def is_reached(time_ms: int) -> bool:
+            offset = await self._client.get_offset(partition, time_ms)
+            if is_earlier := 0 <= offset < header.base_offset:
+                self._reached[partition] = time_ms, offset
+            return is_earlier
+
+        if not await is_reached(low_ms):
+            return _BEFORE_ALL_TIMES
+        if await is_reached(self._state.horizon_ms):  # a future timestamp conceals the others from lookups
+            self._reached[partition] = _BEFORE_ALL_TIMES, self._reached[partition][1]
+            return _BEFORE_ALL_TIMES
+        while low_ms < high_ms:
+            middle_ms = (low_ms + high_ms + 1) // 2
+            low_ms, high_ms = (middle_ms, high_ms) if await is_reached(middle_ms) else (low_ms, middle_ms - 1)
+        return low_ms
 
     async def _handle_empty_fetch(self, partition: int, offset: int) -> None:
         """Wait for a download from the remote tier. In the local log, the rest is damaged or the disk is stalled."""
@@ -375,11 +429,13 @@ class RecordScanner:
             self._update(partition, empty_fetches=0, window=4 * remaining.window)
             self._skip_unreadable(partition, offset, remaining.end, "the log is damaged or its disk is not responding")
 
-    async def _read_batches(self, partition: int, offset: int, result: PartitionData) -> list[_Candidates]:
+    async def _read_batches(
+        self, partition: int, offset: int, result: PartitionData, reached_ms: int
+    ) -> list[_Candidates]:
         """Search the fetched batches. Return the candidates from the first batch that needs decoding onwards."""
         await self._maybe_yield()
         remaining, is_backward = self._ranges[partition], self._state.is_backward
-        batches, end = await self._list_batches(result, remaining.end)
+        batches, end = await self._list_batches(result, remaining.end, reached_ms)
         if end <= offset:
             raise PartitionUnavailable(f"the batch header at offset {offset:,} is corrupt")
         if is_backward and end < remaining.end:  # the window was too large, or it spans two segments
@@ -394,7 +450,9 @@ class RecordScanner:
         for batch in reversed(batches) if is_backward else batches:
             header = batch.header
             if is_backward and not deferred:
-                time_rank = max(self._ranges[partition].time_rank, -header.max_timestamp)
+                time_rank = max(
+                    self._ranges[partition].time_rank, self._rank_time(header.max_timestamp, batch.reached_ms)
+                )
                 if not self._fits_page((time_rank, partition, -header.last_offset)):
                     self._advance(partition, header.next_offset, header.next_offset, time_rank)
                     return []
@@ -429,35 +487,44 @@ class RecordScanner:
                 if not self._is_needed(partition):
                     return
 
-    async def _list_batches(self, result: PartitionData, end_offset: int) -> tuple[list[_Batch], int]:
+    async def _list_batches(
+        self, result: PartitionData, end_offset: int, reached_ms: int
+    ) -> tuple[list[FetchedBatch], int]:
         """Return the fetched batches that begin below `end_offset`, and the offset up to which they are complete."""
         assert isinstance(result.records, bytes | bytearray | memoryview)
-        data, end = bytes(result.records), -1
-        batches: list[_Batch] = []
-        self._bytes_read += len(data)
-        tracker = AbortedBatchTracker((txn.producer_id, txn.first_offset) for txn in result.aborted_transactions or ())
-        with suppress(RecordsError):  # the next fetch starts at the corrupt batch
-            for position, header in iter_batches(data):
-                await self._maybe_yield()
-                if header.base_offset >= end_offset:
-                    return batches, end_offset
-                is_aborted = tracker.is_aborted(data, position, header)
-                is_stable = header.base_offset < result.last_stable_offset
-                batches.append(_Batch(data, position, header, is_aborted, is_stable))
-                end = header.next_offset
+        self._bytes_read += len(result.records)
+        batches: list[FetchedBatch] = []
+        end = -1
+        for batch in iter_fetched_batches(result):
+            await self._maybe_yield()
+            if batch.header.base_offset >= end_offset:
+                return batches, end_offset
+            batches.append(batch._replace(reached_ms=reached_ms))
+            end, reached_ms = batch.header.next_offset, self._reach(reached_ms, batch.header.max_timestamp)
         return batches, min(end, end_offset)
+
+    def _reach(self, reached_ms: int, timestamp: int) -> int:
+        return timestamp if reached_ms < timestamp <= self._state.horizon_ms else reached_ms
+
+    def _rank_time(self, timestamp: int, reached_ms: int) -> int:
+        return -max(timestamp, reached_ms) if self._state.is_backward else self._reach(reached_ms, timestamp)
 
     # --- searching one batch
 
     async def _add_matches(self, partition: int, found: _Candidates, decoded: Mapping[Encoded | None, Decoded]) -> None:
         """Add the candidates that match to the page, and mark their part of the batch as read."""
         header, time_rank = found.batch.header, self._ranges[partition].time_rank
+        batch_rank = self._rank_time(header.max_timestamp, found.batch.reached_ms)
+        reached_ms = self._reach(found.batch.reached_ms, _get_first_timestamp(header))
+        reached_times = [reached_ms] * len(found.records)
         if self._state.is_backward:
-            time_rank = max(time_rank, -header.max_timestamp)
+            time_rank = max(time_rank, batch_rank)
+            timestamps = [_get_timestamp(header, record) async for record in sliced(reversed(found.records))]
+            reached_times = list(accumulate(timestamps, self._reach, initial=reached_ms))[:0:-1]
         matches: list[Match] = []
         error, key, value = found.error, NOT_DECODED, NOT_DECODED
         try:
-            for record in found.records:
+            for record, reached_ms in zip(found.records, reached_times, strict=True):
                 await self._maybe_yield()
                 if found.needs_decoding:
                     key, value = (decoded.get(item, NOT_DECODED) for item in find_schemas(record))
@@ -467,7 +534,7 @@ class RecordScanner:
                         self._report_unsearched(record, key, value)
                         continue
                 row = self._build_row(partition, found.batch, record, key, value)
-                time_rank = max(time_rank, self._sign * (row.timestamp or 0))
+                time_rank = max(time_rank, self._rank_time(row.timestamp or 0, reached_ms))
                 matches.append(Match((time_rank, partition, self._sign * row.offset), row, row.offset + 1))
                 if len(matches) > self._state.page_size or not self._fits_page(matches[-1].rank):
                     break  # this match drops off the page, which shows where the next page begins
@@ -481,7 +548,7 @@ class RecordScanner:
             offset = header.base_offset + found.records[-1].offset_delta
             self._advance(partition, offset, offset + 1, time_rank, matches)
         else:
-            time_rank = max(time_rank, self._sign * header.max_timestamp)
+            time_rank = max(time_rank, batch_rank)
             self._advance(partition, header.base_offset, header.next_offset, time_rank, matches)
 
     def _report_unsearched(self, record: RecordView, key: Decoded, value: Decoded) -> None:
@@ -491,9 +558,9 @@ class RecordScanner:
         if self._filter.matches(record, ASSUMED_MATCH if key.error else key, ASSUMED_MATCH if value.error else value):
             self._state.unsearched_reason = value.error or key.error
 
-    async def _find_candidates(self, batch: _Batch, remaining: OffsetRange) -> _Candidates:
+    async def _find_candidates(self, batch: FetchedBatch, remaining: OffsetRange) -> _Candidates:
         """Return a batch's first candidates in reading order, or raise RecordsError."""
-        data, position, header, _, _ = batch
+        data, position, header = batch.data, batch.position, batch.header
         await self._maybe_yield()
         if not has_valid_crc(data, position, header):
             raise CorruptBatch("the batch has a wrong CRC")
@@ -527,7 +594,7 @@ class RecordScanner:
             if offset >= remaining.start and self._filter.matches(record, key, value):
                 has_schema = key is ASSUMED_MATCH or value is ASSUMED_MATCH
                 needs_decoding |= has_schema
-                min_weight = POSSIBLE_MATCH_WEIGHT if has_schema and self._filter.is_search else MATCH_WEIGHT
+                min_weight = POSSIBLE_MATCH_WEIGHT if has_schema and self._filter.is_search else self._match_weight
                 found.append(record)
                 weights.append(max(record.body_size, min_weight))
                 weight += weights[-1]
@@ -562,12 +629,11 @@ class RecordScanner:
         return False
 
     def _build_row(
-        self, partition: int, batch: _Batch, record: RecordView, decoded_key: Decoded, decoded_value: Decoded
+        self, partition: int, batch: FetchedBatch, record: RecordView, decoded_key: Decoded, decoded_value: Decoded
     ) -> RecordRow:
         header, key, value = batch.header, record.key(), record.value()
         offset = header.base_offset + record.offset_delta
-        is_append_time = header.timestamp_type is TimestampType.LOG_APPEND_TIME
-        timestamp = header.max_timestamp if is_append_time else header.base_timestamp + record.timestamp_delta
+        timestamp = _get_timestamp(header, record)
         if header.is_control:
             mark = _MARK_BY_CONTROL_TYPE.get(parse_control_type(key), "control")
             return RecordRow(partition, offset, timestamp, producer_id=header.producer_id, marks=(mark,))
@@ -594,13 +660,34 @@ class RecordScanner:
     async def _mark_open_transactions(self) -> None:
         """Among the records above the last stable offset, tell those of open transactions from those that wait."""
         matches = self._state.matches
-        for partition in {match.row.partition for match in matches if "unstable" in match.row.marks}:
-            with suppress(PartitionUnavailable, QuotaExceeded):
-                first_offsets = await self._client.find_open_transactions(partition)
-                for index, (rank, row, next_offset) in enumerate(matches):
-                    if row.partition == partition and row.offset >= first_offsets.get(row.producer_id, next_offset):
-                        marks = tuple("open" if mark == "unstable" else mark for mark in row.marks)
-                        matches[index] = Match(rank, row._replace(marks=marks), next_offset)
+        partitions = {match.row.partition for match in matches if "unstable" in match.row.marks}
+        transactions = await self._client.find_open_transactions(partitions) if partitions else {}
+        async for index, (rank, row, next_offset) in sliced(enumerate(matches)):
+            if row.offset >= transactions.get(row.partition, {}).get(row.producer_id, next_offset):
+                marks = tuple("open" if mark == "unstable" else mark for mark in row.marks)
+                matches[index] = Match(rank, row._replace(marks=marks), next_offset)
+
+
+def iter_fetched_batches(result: PartitionData) -> Iterator[FetchedBatch]:
+    """Yield the batches of a result that has records. A corrupt one ends the list; the next fetch starts there."""
+    assert isinstance(result.records, bytes | bytearray | memoryview)
+    data = bytes(result.records)
+    tracker = AbortedBatchTracker((txn.producer_id, txn.first_offset) for txn in result.aborted_transactions or ())
+    with suppress(RecordsError):
+        for position, header in iter_batches(data):
+            is_aborted = tracker.is_aborted(data, position, header)
+            yield FetchedBatch(data, position, header, is_aborted, header.base_offset < result.last_stable_offset)
+
+
+def _get_timestamp(header: BatchHeader, record: RecordView) -> int:
+    is_append_time = header.timestamp_type is TimestampType.LOG_APPEND_TIME
+    return header.max_timestamp if is_append_time else header.base_timestamp + record.timestamp_delta
+
+
+def _get_first_timestamp(header: BatchHeader) -> int:
+    """The base timestamp of a compacted batch may be its delete horizon, which is later than its records."""
+    is_append_time = header.timestamp_type is TimestampType.LOG_APPEND_TIME
+    return header.max_timestamp if is_append_time else min(header.base_timestamp, header.max_timestamp)
 
 
 def copy_record(record: RecordView) -> RecordView:

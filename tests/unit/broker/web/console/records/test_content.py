@@ -72,9 +72,9 @@ def test_any_timestamp_can_be_shown(time_ms: int, text: str) -> None:
     assert format_record_timestamp(time_ms) == text
 
 
-@pytest.mark.parametrize("text", ["60000", "1970-01-01 00:01", "1970-01-01T01:01:00+01:00", "1970-01-01 00:01:00.000"])
+@pytest.mark.parametrize("text", ["1970-01-01 00:01", "1970-01-01T01:01:00+01:00", "1970-01-01 00:01:00.000"])
 def test_time_formats(text: str) -> None:
-    assert parse_time_ms(text) == 60_000
+    assert parse_time_ms(text, now_ms=0) == 60_000
 
 
 @pytest.mark.parametrize("text", ["", "-1", "²", "9" * 19, "9" * 5000, "yesterday"], ids=range(6))
@@ -82,4 +82,4 @@ def test_invalid_numbers_and_times_are_rejected(text: str) -> None:
     with pytest.raises(HttpError):
         parse_number(text, "offset")
     with pytest.raises(HttpError):
-        parse_time_ms(text)
+        parse_time_ms(text, now_ms=0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 from unittest import mock
 
@@ -20,10 +20,12 @@ from odradek.broker.web.console.records.scan import PAGE_SIZE, OffsetRange, Reco
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import PartitionData
-from odradek.protocol.messages.list_offsets import EARLIEST
+from odradek.protocol.messages.list_offsets import EARLIEST, MAX_TIMESTAMP
 from tests.support.faults.bombs import build_bomb
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
+
+NOW_MS, HOUR_MS = 1_800_000_000_000, 3_600_000
 
 
 class FakeTopic:
@@ -63,12 +65,20 @@ class FakeTopic:
         pass
 
     async def get_offset(self, partition: int, timestamp: int) -> int:
+        if timestamp >= 0:
+            records = batches.parse_records(b"".join(self.encoded[partition]))
+            return next((each.offset for each in records if each.timestamp >= timestamp), -1)
         return self.log_start if timestamp == EARLIEST else self.local_start
+
+    async def list_offsets(self, partitions: Iterable[int], timestamp: int, errors: object) -> dict[int, int]:
+        assert timestamp == MAX_TIMESTAMP
+        return {each: await self.get_offset(each, max(b.max_timestamp for b in self.logs[each])) for each in partitions}
 
     async def read_pages(self, **parameters: str) -> list[list[RecordRow]]:
         query, result = RecordQuery(**parameters), []
         ranges = {partition: OffsetRange(0, end, 10) for partition, end in enumerate(self.ends)}
-        self.state = ScanState(query.is_newest_first, ranges)
+        self.state = ScanState(query.is_newest_first, ranges, horizon_ms=NOW_MS)
+        self.state.finds_late_records = query.is_newest_first and len(ranges) > 1
         while self.state.count_remaining_offsets(includes_failed=False):
             self.state = self.state.resume()
             client: Any = self
@@ -161,6 +171,35 @@ async def test_pages_hold_each_match_once_in_order(seed: int, start: str, monkey
         assert [row.offset for row in rows if row.partition == partition] == expected
     if is_time_ordered:
         assert [row.timestamp for row in rows] == sorted(row.timestamp or 0 for row in rows)
+
+
+def interleaved_topic(shifted: range, shift_ms: int, batch_size: int, partition_count: int = 2) -> FakeTopic:
+    """Return partitions that each got a record every 10 ms. Some timestamps in the first one are wrong."""
+    logs = []
+    for partition in range(partition_count):
+        times = [NOW_MS - 10 * (120 - n) + shift_ms * (partition == 0 and n in shifted) for n in range(120)]
+        records = [Record(b"v", b"k", (), time) for time in (times if partition < 2 else [NOW_MS - 60_000] * 2)]
+        logs.append(
+            [batches.build(records[n : n + batch_size], base_offset=n) for n in range(0, len(records), batch_size)]
+        )
+    return FakeTopic(*logs)
+
+
+@pytest.mark.parametrize("key", ["", "k"])
+@pytest.mark.parametrize(("batch_size", "partition_count"), [(1, 2), (7, 2), (120, 2), (1, 40)])
+@pytest.mark.parametrize("late", [range(119, 120), range(110, 111), range(112, 113), range(100, 120)], ids=str)
+async def test_old_timestamps_are_listed_and_hide_nothing(
+    late: range, batch_size: int, partition_count: int, key: str
+) -> None:
+    first_page, *_ = await interleaved_topic(late, -HOUR_MS, batch_size, partition_count).read_pages(key=key)
+    for partition in range(2):
+        assert [row.offset for row in first_page if row.partition == partition][:24] == list(range(119, 95, -1))
+
+
+@pytest.mark.parametrize(("start", "early"), [("oldest", 3), ("", 116), ("", 20)])
+async def test_future_timestamp_hides_nothing(start: str, early: int) -> None:
+    first_page, *_ = await interleaved_topic(range(early, early + 1), HOUR_MS, 1).read_pages(start=start)
+    assert sum(row.partition == 0 for row in first_page) == PAGE_SIZE // 2
 
 
 @pytest.mark.parametrize(
