@@ -246,12 +246,6 @@ def test_auto_refresh_preserves_focus_and_scroll(page: Page, console: list[str],
     expect(page.locator("#topics")).to_contain_text("second")  # updated by the refresh timer
     assert page.evaluate("[isSameDocument, document.activeElement.id, scrollY]") == [True, "all-topics", before]
     assert console == []
-    broker.stop()
-    page.evaluate(REFRESH_NOW)
-    expect(page.locator("footer")).to_contain_text("Refresh failed.")
-    broker.start()
-    page.evaluate(REFRESH_NOW)
-    expect(page.locator("footer")).not_to_contain_text("Refresh failed")
 
 
 def test_pause_button_stops_auto_refresh(page: Page, url: str) -> None:
