@@ -18,6 +18,12 @@ def parse_short_duration_ms(text: str) -> int | None:
     return sum(int(count) * _MS_BY_UNIT[unit] for count, unit in re.findall(_DURATION_PART, text))
 
 
+def format_short_duration(duration_ms: int) -> str:
+    """Format a duration exactly, such as `90m`."""
+    unit = next(unit for unit in ("d", "h", "m", "s", "ms") if duration_ms % _MS_BY_UNIT[unit] == 0)
+    return f"{duration_ms // _MS_BY_UNIT[unit]}{unit}"
+
+
 def convert_unit(key: str, value: str) -> str:
     """Convert a duration or size to the unit that the key's name implies. Return any other value unchanged.
 

@@ -47,6 +47,8 @@ from odradek.protocol.messages.metadata import (
 T = TypeVar("T")
 
 OFFLINE_ERRORS = (ErrorCode.LEADER_NOT_AVAILABLE, ErrorCode.KAFKA_STORAGE_ERROR)
+REPLACED_TOPIC_ERRORS = (ErrorCode.UNKNOWN_TOPIC_ID, ErrorCode.INCONSISTENT_TOPIC_ID)
+"""A retry would send the same topic id."""
 
 
 class RetryBackoff:
@@ -414,10 +416,10 @@ def _extract_coordinator(response: Any) -> Any:
 
 
 def _should_retry_code(code: int) -> bool:
-    return is_retriable(code) and code != ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    return is_retriable(code) and code not in (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, *REPLACED_TOPIC_ERRORS)
 
 
 def _should_retry_partition(error: ResponseError | None, wait_if_offline: bool) -> bool:
-    if error is None or isinstance(error, UnknownPartitionError):
+    if error is None or isinstance(error, UnknownPartitionError) or error.code == ErrorCode.INCONSISTENT_TOPIC_ID:
         return False
     return is_retriable(error.code) and (wait_if_offline or error.code not in OFFLINE_ERRORS)

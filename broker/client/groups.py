@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.cluster import BrokerNode, TopicPartition, group_by_topic
+from odradek.broker.client.cluster import BrokerNode, TopicPartition
 from odradek.broker.client.errors import (
     ClientError,
     ResponseError,
@@ -26,15 +26,9 @@ from odradek.broker.client.requests import (
 )
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.messages.consumer_group_describe import ConsumerGroupDescribeRequest
-from odradek.protocol.messages.delete_groups import DeleteGroupsRequest
 from odradek.protocol.messages.describe_groups import DescribeGroupsRequest
 from odradek.protocol.messages.find_coordinator import GROUP_KEY_TYPE
 from odradek.protocol.messages.list_groups import ListGroupsRequest
-from odradek.protocol.messages.offset_delete import (
-    OffsetDeleteRequest,
-    OffsetDeleteRequestPartition,
-    OffsetDeleteRequestTopic,
-)
 from odradek.protocol.stored.consumer_protocol import ConsumerProtocolAssignment
 from odradek.protocol.stored.framing import decode_versioned
 
@@ -184,49 +178,6 @@ def commit_offsets(
     )
     for result in parse_offset_commit(response):
         raise_for_error(result.error_code)
-
-
-def delete_offsets(
-    client: ClusterClient, group_id: str, partitions: Iterable[TopicPartition]
-) -> dict[TopicPartition, int]:
-    """Delete committed offsets.
-
-    Returns:
-        The error code for each partition, 0 on success.
-
-    Raises:
-        ResponseError: The whole request was rejected.
-    """
-    topics = [
-        OffsetDeleteRequestTopic(
-            name=name, partitions=[OffsetDeleteRequestPartition(partition_index=i) for i in indexes]
-        )
-        for name, indexes in group_by_topic(partitions).items()
-    ]
-    request = OffsetDeleteRequest(group_id=group_id, topics=topics)
-    response = client.request_from_coordinator(GROUP_KEY_TYPE, group_id, request)
-    raise_for_error(response.error_code)
-    return {
-        TopicPartition(topic.name, result.partition_index): result.error_code
-        for topic in response.topics
-        for result in topic.partitions
-    }
-
-
-def delete_group(client: ClusterClient, group_id: str) -> None:
-    """Delete an empty group.
-
-    Raises:
-        ResponseError: The coordinator rejected the deletion.
-    """
-    request = DeleteGroupsRequest(groups_names=[group_id])
-    response = client.request_from_coordinator(
-        GROUP_KEY_TYPE,
-        group_id,
-        request,
-        get_error_codes=lambda response: [result.error_code for result in response.results],
-    )
-    raise_for_error(single_result(response.results).error_code)
 
 
 def find_coordinator_node(client: ClusterClient, group_id: str) -> BrokerNode:

@@ -1,13 +1,12 @@
-"""Admin operations on share groups (KIP-932). `groups.py` lists and deletes them."""
+"""Describes share groups (KIP-932). `groups.py` lists them."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
-from odradek.broker.client.errors import ResponseError, format_error_code, raise_for_error
+from odradek.broker.client.errors import ResponseError, raise_for_error
 from odradek.broker.client.groups import (
     ConsumerGroupDescription,
     MemberDescription,
@@ -20,16 +19,12 @@ from odradek.broker.client.requests import (
     GROUP_RESOURCE,
     TOPIC_RESOURCE,
     SharePartitionInfo,
-    build_alter_share_offsets,
     build_describe_configs,
     build_describe_share_offsets,
-    parse_alter_share_offsets,
     parse_share_offsets,
 )
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages import delete_share_group_offsets as delete
 from odradek.protocol.messages.api_versions import ApiVersionsRequest
-from odradek.protocol.messages.find_coordinator import GROUP_KEY_TYPE
 from odradek.protocol.messages.share_group_describe import ShareGroupDescribeRequest
 
 SHARE_PROTOCOL_TYPE = "share"
@@ -68,39 +63,6 @@ def list_share_offsets(client: ClusterClient, group_id: str) -> dict[TopicPartit
         ResponseError: The coordinator returned a group-level error.
     """
     return parse_share_offsets(request_group(client, group_id, build_describe_share_offsets(group_id)))
-
-
-def alter_share_offsets(client: ClusterClient, group_id: str, offsets: Mapping[TopicPartition, int]) -> None:
-    """Set the start offsets of an empty group, creating the group if necessary.
-
-    Args:
-        offsets: The first offset to deliver, by partition.
-
-    Raises:
-        ResponseError: The request failed for at least one partition.
-    """
-    response = client.request_from_coordinator(GROUP_KEY_TYPE, group_id, build_alter_share_offsets(group_id, offsets))
-    for result in parse_alter_share_offsets(response):
-        raise_for_error(result.error_code, result.error_message)
-
-
-def delete_share_offsets(client: ClusterClient, group_id: str, topics: Iterable[str]) -> dict[str, str | None]:
-    """Delete an empty group's state for some topics.
-
-    Returns:
-        The error message for each topic, or None on success.
-
-    Raises:
-        ResponseError: The whole request was rejected.
-    """
-    entries = [delete.DeleteShareGroupOffsetsRequestTopic(topic_name=name) for name in topics]
-    request = delete.DeleteShareGroupOffsetsRequest(group_id=group_id, topics=entries)
-    response = client.request_from_coordinator(GROUP_KEY_TYPE, group_id, request)
-    raise_for_error(response.error_code, response.error_message)
-    return {
-        topic.topic_name: (topic.error_message or format_error_code(topic.error_code)) if topic.error_code else None
-        for topic in response.responses
-    }
 
 
 def describe_dead_letter_queue(client: ClusterClient, group_id: str, node_id: int) -> DeadLetterQueueDescription:

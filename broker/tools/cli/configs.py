@@ -84,7 +84,12 @@ def run(arguments: Sequence[str]) -> int:
         return 0
     configs_to_set, keys_to_delete = _parse_changes(options, entities)
     with open_client(options) as client:
-        fast_import(module_name).alter(client, entities, configs_to_set, keys_to_delete)
+        if entities[0].type == TOPICS:
+            changes = [*configs_to_set.items(), *((key, None) for key in keys_to_delete)]
+            topic_admin = fast_import("odradek.broker.tools.cli.topic_admin")
+            topic_admin.change_configs(client, [entities[0].name], changes, options, is_quiet=True)
+        else:
+            fast_import(module_name).alter(client, entities, configs_to_set, keys_to_delete)
     first = entities[0]
     if options.json:
         fast_import("odradek.broker.tools.cli.output").print_json(
@@ -139,6 +144,7 @@ def _build_parser() -> CommandParser:
     )
     add("--add-config-file", metavar="FILE", help="properties file of configs to set")
     add("--delete-config", action="append", default=[], metavar="KEY,...", help="config overrides to remove")
+    add("--yes", "-y", action="store_true", help="do not ask before a change of a topic deletes records")
     add("--force", action="store_true", help=SUPPRESS)
     parser.accept_positionals(("describe", "alter"))
     return parser

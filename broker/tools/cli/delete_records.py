@@ -6,24 +6,18 @@ of the log. Unlike Kafka's tool, the command exits with 1 if any partition fails
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.cluster import PartitionResult, TopicPartition
+from odradek.broker.admin.client import BlockingAdminClient, run_blocking
+from odradek.broker.admin.records import delete_records
+from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import ResponseError
-from odradek.broker.client.requests import build_delete_records
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required
 from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.cli.partition_json import read_partition_entries
-from odradek.protocol.messages.delete_records import DeleteRecordsRequest, DeleteRecordsResponse
-
-TIMEOUT_MS = 30_000
-HIGH_WATERMARK = -1
-
-DeletionResults = dict[TopicPartition, tuple[ResponseError | None, int | None]]
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -42,7 +36,7 @@ def run(arguments: Sequence[str]) -> int:
     with open_client(options) as client:
         if not options.json:
             print("Executing records delete operation")
-        results = delete_records(client, offsets)
+        results = run_blocking(delete_records(BlockingAdminClient(client), offsets))
     if options.json:
         print_json({"partitions": [_as_json(partition, *result) for partition, result in sorted(results.items())]})
     else:
@@ -50,21 +44,6 @@ def run(arguments: Sequence[str]) -> int:
         for partition, (error, low_watermark) in sorted(results.items()):
             print(f"partition: {partition}\t{f'error: {error}' if error else f'low_watermark: {low_watermark}'}")
     return 1 if any(error for error, _ in results.values()) else 0
-
-
-def delete_records(client: ClusterClient, offsets: dict[TopicPartition, int]) -> DeletionResults:
-    """Delete the records before the offsets, and return each partition's error or low watermark."""
-
-    def build_request(leader_partitions: list[TopicPartition]) -> DeleteRecordsRequest:
-        return build_delete_records({tp: offsets[tp] for tp in leader_partitions}, timeout_ms=TIMEOUT_MS)
-
-    return client.request_from_leaders(offsets, build_request, _partition_results)
-
-
-def _partition_results(response: DeleteRecordsResponse) -> Iterator[PartitionResult[int]]:
-    for topic in response.topics:
-        for result in topic.partitions:
-            yield TopicPartition(topic.name, result.partition_index), result.error_code, result.low_watermark
 
 
 def _as_json(partition: TopicPartition, error: ResponseError | None, low_watermark: int | None) -> dict[str, Any]:

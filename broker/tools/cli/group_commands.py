@@ -7,15 +7,17 @@ from argparse import Namespace
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, TypeVar
 
+from odradek.broker.admin.client import BlockingAdminClient, run_blocking
+from odradek.broker.admin.errors import OperationError
+from odradek.broker.admin.groups import delete_group, delete_offsets
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition, group_by_topic
 from odradek.broker.client.config import ClientConfig
-from odradek.broker.client.errors import ResponseError, format_error_code
+from odradek.broker.client.errors import ResponseError
 from odradek.broker.client.groups import (
     CONSUMER_PROTOCOL_TYPES,
     ConsumerGroupDescription,
     ConsumerGroupListing,
-    delete_offsets,
     list_groups,
 )
 from odradek.broker.client.streams_groups import StreamsGroupDescription
@@ -82,7 +84,7 @@ def build_group_parser(
     add(
         "--to-datetime",
         metavar="DATETIME",
-        help="reset to the offset at DATETIME (YYYY-MM-DDTHH:mm:ss.SSS; default time zone: UTC)",
+        help="reset to the offset at DATETIME (YYYY-MM-DDTHH:mm:ss.SSS, UTC by default; a date; or epoch time)",
     )
     add("--to-earliest", action="store_true", help="reset to the earliest offset")
     add("--to-latest", action="store_true", help="reset to the latest offset")
@@ -178,13 +180,26 @@ def coordinator_to_json(group: ConsumerGroupDescription | StreamsGroupDescriptio
     return {"id": group.coordinator.id, "host": group.coordinator.host, "port": group.coordinator.port}
 
 
-def delete_groups(group_ids: Sequence[str], delete: Callable[[str], None], group_type: str, *, as_json: bool) -> int:
-    """Call `delete` for each group, print the outcomes and return the exit status."""
+def delete_groups(
+    client: ClusterClient,
+    group_ids: Sequence[str],
+    group_type: str,
+    *,
+    as_json: bool,
+    of_type: Collection[str] | None = None,
+) -> list[str]:
+    """Delete groups, print the outcomes and return the ids of the deleted groups.
+
+    Args:
+        of_type: The ids of all groups of this type. DeleteGroups would delete a group of any type.
+    """
     errors_by_group: dict[str, str] = {}
     for group_id in group_ids:
         try:
-            delete(group_id)
-        except ResponseError as error:
+            if of_type is not None and group_id not in of_type:
+                raise OperationError(f"Group '{group_id}' does not exist or is not a {group_type} group.")
+            run_blocking(delete_group(BlockingAdminClient(client), group_id))
+        except (OperationError, ResponseError) as error:
             errors_by_group[group_id] = error.message
     deleted = [group_id for group_id in group_ids if group_id not in errors_by_group]
     if as_json:
@@ -200,25 +215,24 @@ def delete_groups(group_ids: Sequence[str], delete: Callable[[str], None], group
         )
         if deleted:
             print_lines(["", f"These {group_type} groups were deleted successfully: {_join_quoted(deleted)}"])
-    return 1 if errors_by_group else 0
+    return deleted
 
 
 def delete_group_offsets(client: ClusterClient, options: Namespace, partitions: Iterable[TopicPartition]) -> int:
     """Delete committed offsets of the only --group, print the outcomes and return the exit status."""
     (group_id,) = options.group
-    error_codes = delete_offsets(client, group_id, partitions)
-    has_errors = any(error_codes.values())
+    errors = run_blocking(delete_offsets(BlockingAdminClient(client), group_id, partitions))
+    has_errors = any(errors.values())
     if options.json:
-        for (topic, index), code in sorted(error_codes.items()):
-            print_json({"topic": topic, "partition": index, "error": format_error_code(code) if code else None})
+        for (topic, index), error in sorted(errors.items()):
+            print_json({"topic": topic, "partition": index, "error": error})
         return 1 if has_errors else 0
     if has_errors:
         print_lines(["", "Error: Encountered some partition-level error, see the follow-up details."])
     else:
         print_lines([f"Request succeeded for deleting offsets from group {group_id}."])
     rows = [
-        (topic, index, f"Error: {format_error_code(code)}" if code else "Successful")
-        for (topic, index), code in sorted(error_codes.items())
+        (topic, index, f"Error: {error}" if error else "Successful") for (topic, index), error in sorted(errors.items())
     ]
     print_lines(["", *format_table((Column("TOPIC", 15), Column("PARTITION", 10), Column("STATUS", 15)), rows)])
     return 1 if has_errors else 0

@@ -17,8 +17,6 @@ from odradek.broker.client.groups import (
     ConsumerGroupDescription,
     ConsumerGroupListing,
     MemberDescription,
-    commit_offsets,
-    delete_group,
     describe_group,
     fetch_committed_offsets,
     list_groups,
@@ -40,7 +38,6 @@ from odradek.broker.tools.cli.output import Column, format_table, print_json, pr
 from odradek.broker.tools.cli.reset_offsets import (
     CONSUMER_RESET_SCENARIOS,
     OffsetResetPlanner,
-    PartitionOffsets,
     add_relative_reset_options,
     check_inactive,
     fetch_group_state,
@@ -343,23 +340,16 @@ def _member_to_json(member: MemberDescription) -> dict[str, Any]:
 
 def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
     planner = OffsetResetPlanner(client, options)
-    plans: dict[str, PartitionOffsets] = {}
-    status = 0
-    for group_id in planner.file_group_ids or select_group_ids(client, options):
-        state = fetch_group_state(partial(describe_group, client), group_id)
-        if not check_inactive(group_id, state, options):
-            status = 1
-            continue
-        plans[group_id] = planner.plan(group_id, _fetch_offsets)
-    for group_id, offsets in plans.items():  # after all plans, so that a mistake changes nothing
-        if options.execute and offsets:
-            commit_offsets(client, group_id, offsets)
+    group_ids = planner.file_group_ids or select_group_ids(client, options)
+    plans = [
+        planner.plan(group_id)
+        for group_id in group_ids
+        if check_inactive(group_id, fetch_group_state(partial(describe_group, client), group_id), options)
+    ]
+    for plan in plans:  # after all plans, so that a mistake changes nothing
+        planner.execute(plan)
     show_resets(plans, options)
-    return status
-
-
-def _fetch_offsets(client: ClusterClient, group_id: str) -> PartitionOffsets:
-    return {tp: committed.offset for tp, committed in fetch_committed_offsets(client, group_id).items()}
+    return 0 if len(plans) == len(group_ids) else 1
 
 
 # --- delete
@@ -367,7 +357,7 @@ def _fetch_offsets(client: ClusterClient, group_id: str) -> PartitionOffsets:
 
 def _delete_groups(client: ClusterClient, options: Namespace) -> int:
     group_ids = select_group_ids(client, options)
-    return delete_groups(group_ids, lambda group_id: delete_group(client, group_id), "consumer", as_json=options.json)
+    return 0 if delete_groups(client, group_ids, "consumer", as_json=options.json) == group_ids else 1
 
 
 def _delete_offsets(client: ClusterClient, options: Namespace) -> int:

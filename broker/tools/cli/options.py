@@ -65,13 +65,15 @@ class CommandParser(argparse.ArgumentParser):
         return super().add_argument(*names, *short_names, **settings)
 
     def accept_positionals(self, verbs: Iterable[str] = (), *, name_option: str = "", many: bool = False) -> None:
-        """Accept `VERB NAME` for `--VERB --<name_option> NAME`, and set `positional_names` in the parsed options.
+        """Accept `VERB NAME` for `--VERB --<name_option> NAME`.
+
+        The parsed options then have `positional_names`, and `is_short_form` if there is a verb or such a name.
 
         Args:
             many: Accept several names even though the option is not repeatable.
         """
         self._verbs, self._name_option, self._accepts_many = tuple(verbs), name_option, many
-        self.set_defaults(positional_names=[])
+        self.set_defaults(positional_names=[], is_short_form=False)
         parts = (" | ".join(self._verbs), name_option.upper(), "options")
         self.usage = " ".join([self.prog, *(f"[{part}]" for part in parts if part)])
 
@@ -94,6 +96,7 @@ class CommandParser(argparse.ArgumentParser):
             expanded += [f"--{self._name_option}={name}" for name in words]
             options.positional_names, words = words, []
         if expanded:
+            options.is_short_form = True
             super().parse_known_args(expanded, options)
         return options, words
 

@@ -8,19 +8,21 @@ import re
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 
 from odradek._files import MAX_DOCUMENT_BYTES, read_text
+from odradek.broker.admin.client import BlockingAdminClient, run_blocking
+from odradek.broker.admin.offset_reset import INACTIVE_STATES, OffsetReset
+from odradek.broker.admin.offsets import ResetPlan, apply_offset_reset, fetch_group_offsets, plan_offset_reset
 from odradek.broker.admin.parsing import parse_duration_ms, parse_offset, parse_time_ms
+from odradek.broker.admin.topics import require_topics
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
-from odradek.broker.client.errors import ResponseError, UnknownPartitionError
+from odradek.broker.client.errors import ResponseError
 from odradek.broker.client.groups import (
     ConsumerGroupDescription,
 )
-from odradek.broker.client.offset_reset import INACTIVE_STATES, OffsetReset
-from odradek.broker.client.offsets import list_offsets, require_offsets
 from odradek.broker.tools.cli.client_options import as_option_type
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, has_option, option_name
@@ -95,7 +97,10 @@ def check_inactive(group_id: str, state: str, options: Namespace) -> bool:
         reason = (
             f"Assignments can only be reset if the group '{group_id}' is inactive, but the current state is {state}."
         )
-        print(f"\nError: {reason}", file=sys.stderr if options.json or options.export else sys.stdout)
+        print(
+            f"\nError: {reason} Stop all of its consumers first.",
+            file=sys.stderr if options.json or options.export else sys.stdout,
+        )
     return state in INACTIVE_STATES
 
 
@@ -105,7 +110,8 @@ class OffsetResetPlanner:
     def __init__(self, client: ClusterClient, options: Namespace) -> None:
         if not options.dry_run and not options.execute:
             print(MISSING_EXECUTE_WARNING, file=sys.stderr)
-        self._client = client
+        self._admin = BlockingAdminClient(client)
+        self._reset = None if options.scenario == "from_file" else _parse_reset(options)
         self._options = options
         self._file_plans = read_reset_plans(options.from_file, options.group) if options.from_file is not None else {}
         self.file_group_ids = [] if options.group else sorted(self._file_plans)
@@ -113,40 +119,27 @@ class OffsetResetPlanner:
         if options.group and (others := sorted(self._file_plans.keys() - set(options.group))):
             print_warning(f"ignoring the offsets of groups that were not selected: {format_names(others, 5)}")
 
-    def plan(
-        self, group_id: str, fetch_offsets: Callable[[ClusterClient, str], Mapping[TopicPartition, int | None]]
-    ) -> PartitionOffsets:
+    def plan(self, group_id: str, *, is_share: bool = False, topics: Collection[str] | None = None) -> ResetPlan:
         """Return a group's new offsets without storing them, and warn about those that differ from the request.
 
         Args:
-            fetch_offsets: Returns a group's current offsets. It is called only if they are needed.
+            topics: Limits --all-topics.
 
         Raises:
             ClientError: An offset lookup failed, or there is no offset to shift.
             CommandError: The reset options are invalid for this group.
         """
-        client, options = self._client, self._options
-        committed: Mapping[TopicPartition, int | None] = {}
-        if options.scenario == "from_file":
+        options, group = self._options, run_blocking(fetch_group_offsets(self._admin, group_id, is_share=is_share))
+        if self._reset is None:
             if group_id not in self._file_plans:
                 raise CommandError(f"{options.from_file} has no offsets for the group {group_id!r}")
             resets = {tp: OffsetReset("offset", offset) for tp, offset in self._file_plans[group_id].items()}
+        elif options.all_topics:
+            resets = {tp: self._reset for tp in group.offsets if topics is None or tp.topic in topics}
         else:
-            reset = _parse_reset(options)
-            if options.all_topics or reset.strategy in ("current", "shift"):
-                committed = fetch_offsets(client, group_id)
-            resets = dict.fromkeys(
-                committed if options.all_topics else resolve_partitions(client, options.topic), reset
-            )
-        lookups: dict[int, list[TopicPartition]] = {}
-        for tp, reset in resets.items():
-            for timestamp in reset.required_timestamps(committed.get(tp)):
-                lookups.setdefault(timestamp, []).append(tp)
-        listed = {
-            timestamp: require_offsets(list_offsets(client, tps, timestamp)) for timestamp, tps in lookups.items()
-        }
-        planned = {tp: reset.plan(tp, committed.get(tp), listed) for tp, reset in resets.items()}
-        for tp, (offset, requested) in planned.items():
+            resets = dict.fromkeys(resolve_partitions(self._admin.cluster, options.topic), self._reset)
+        plan = run_blocking(plan_offset_reset(self._admin, group, resets))
+        for tp, _, offset, requested, _ in plan.changes:
             if requested is None:
                 warning = f"Partition {tp.partition} from topic {tp.topic} is empty"
                 stream = sys.stderr if options.json or options.export else sys.stdout
@@ -155,7 +148,12 @@ class OffsetResetPlanner:
                 comparison = "higher than latest" if requested > offset else "lower than earliest"
                 warning = f"New offset ({requested}) is {comparison} offset for topic partition {tp}"
                 print(f"WARN: {warning}. Value will be set to {offset}", file=sys.stderr)
-        return {tp: new.offset for tp, new in planned.items()}
+        return plan
+
+    def execute(self, plan: ResetPlan) -> None:
+        """Store the new offsets if the options have --execute."""
+        if self._options.execute:
+            run_blocking(apply_offset_reset(self._admin, plan))
 
 
 def _parse_reset(options: Namespace) -> OffsetReset:
@@ -166,6 +164,9 @@ def _parse_reset(options: Namespace) -> OffsetReset:
             return OffsetReset("shift", options.shift_by)
         case "to_datetime":
             timestamp_ms = parse_time_ms(options.to_datetime)
+            if not re.match("[0-9-]{10}T", options.to_datetime):  # Kafka's tool accepts only that form, and is silent
+                understood = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(timestamp_ms // 1000))
+                print(f"odradek: the time is {understood}.{timestamp_ms % 1000:03} UTC", file=sys.stderr)
         case "by_duration":
             timestamp_ms = int(time.time() * 1000) - parse_duration_ms(options.by_duration)
         case _:  # --to-earliest, --to-latest or --to-current
@@ -177,27 +178,14 @@ def _parse_reset(options: Namespace) -> OffsetReset:
 
 def resolve_partitions(client: ClusterClient, arguments: Iterable[str]) -> list[TopicPartition]:
     """Expand `topic` and `topic:0,1` arguments into a sorted list of partitions."""
-    partitions: dict[TopicPartition, None] = {}
+    partitions: set[TopicPartition] = set()
     for argument in arguments:
         topic, colon, indexes = argument.partition(":")
-        partitions.update(
-            dict.fromkeys(
-                _parse_partition_list(argument, indexes, topic) if colon else fetch_topic_partitions(client, topic)
-            )
-        )
+        if colon:
+            partitions.update(_parse_partition_list(argument, indexes, topic))
+        else:
+            partitions.update(run_blocking(require_topics(BlockingAdminClient(client), [topic]))[topic].partitions)
     return sorted(partitions)
-
-
-def fetch_topic_partitions(client: ClusterClient, topic: str) -> list[TopicPartition]:
-    """Return a topic's partitions, raising UnknownPartitionError if the topic does not exist."""
-    cluster = client.fetch_metadata([topic])
-    partitions = cluster.partitions_for_topic(topic)
-    if not partitions:
-        topic_metadata = cluster.topics.get(topic)
-        raise UnknownPartitionError(
-            topic_metadata.error_code if topic_metadata is not None else 3, f"Topic {topic} does not exist."
-        )
-    return partitions
 
 
 def _parse_partition_list(argument: str, indexes: str, topic: str) -> list[TopicPartition]:
@@ -257,16 +245,16 @@ def _parse_row(row: list[str], column_counts: tuple[int, ...], group_ids: list[s
     return group_id, TopicPartition(topic, int(partition)), int(offset)
 
 
-def show_resets(plans: ResetPlans, options: Namespace) -> None:
+def show_resets(plans: Sequence[ResetPlan], options: Namespace) -> None:
     """Print the new offsets of each group as JSON, CSV or a table."""
-    rows = [(group, partition, offset) for group, offsets in plans.items() for partition, offset in offsets.items()]
+    rows = [(plan.group_id, change.partition, change.new) for plan in plans for change in plan.changes]
     if options.json:
         for group, (topic, index), offset in rows:
             print_json({"group": group, "topic": topic, "partition": index, "newOffset": offset})
     elif options.export:
         first_column = 1 if len(options.group) == 1 else 0
         # The reader skips unquoted spaces at the start of a name.
-        is_quoted = any(group.startswith(" ") for group in plans)
+        is_quoted = any(plan.group_id.startswith(" ") for plan in plans)
         writer = csv.writer(
             sys.stdout, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC if is_quoted else csv.QUOTE_MINIMAL
         )

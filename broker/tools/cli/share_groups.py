@@ -9,15 +9,13 @@ from argparse import Namespace
 from collections.abc import Iterable, Sequence
 from functools import partial
 
+from odradek.broker.admin.client import BlockingAdminClient, run_blocking
+from odradek.broker.admin.groups import delete_share_offsets
+from odradek.broker.admin.offset_reset import INACTIVE_STATES
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.cluster import TopicPartition
-from odradek.broker.client.errors import ResponseError
-from odradek.broker.client.groups import ConsumerGroupDescription, delete_group, list_groups
-from odradek.broker.client.offset_reset import INACTIVE_STATES
+from odradek.broker.client.groups import ConsumerGroupDescription, list_groups
 from odradek.broker.client.share_groups import (
     SHARE_PROTOCOL_TYPE,
-    alter_share_offsets,
-    delete_share_offsets,
     describe_dead_letter_queue,
     describe_share_group,
     list_share_offsets,
@@ -42,7 +40,6 @@ from odradek.broker.tools.cli.reset_offsets import (
     select_reset_scenario,
     show_resets,
 )
-from odradek.protocol.errors import ErrorCode
 
 ACTIONS = ("list", "describe", "delete", "reset-offsets", "delete-offsets")
 RESET_SCENARIOS = ("to_earliest", "to_latest", "to_datetime", "to_offset", "to_current", "from_file")
@@ -176,13 +173,9 @@ def _show_dead_letter_queue(client: ClusterClient, options: Namespace, group: Co
 
 def _delete(client: ClusterClient, options: Namespace) -> int:
     share_group_ids = {group.group_id for group in list_groups(client, protocol_types=(SHARE_PROTOCOL_TYPE,))}
-
-    def delete(group_id: str) -> None:
-        if group_id not in share_group_ids:  # DeleteGroups would delete a group of any type
-            raise ResponseError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group '{group_id}' is not a share group.")
-        delete_group(client, group_id)
-
-    return delete_groups(sorted(set(options.group) or share_group_ids), delete, "share", as_json=options.json)
+    group_ids = sorted(set(options.group) or share_group_ids)
+    deleted = delete_groups(client, group_ids, "share", as_json=options.json, of_type=share_group_ids)
+    return 0 if deleted == group_ids else 1
 
 
 def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
@@ -190,19 +183,16 @@ def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
     planner = OffsetResetPlanner(client, options)
     if fetch_group_state(partial(describe_share_group, client), group_id) not in INACTIVE_STATES:
         raise CommandError(f"Share group '{group_id}' is not empty.")
-    offsets = planner.plan(group_id, _fetch_start_offsets)
-    if options.execute:
-        alter_share_offsets(client, group_id, offsets)
-    show_resets({group_id: offsets}, options)
+    plan = planner.plan(group_id, is_share=True)
+    planner.execute(plan)
+    show_resets([plan], options)
     return 0
 
 
-def _fetch_start_offsets(client: ClusterClient, group_id: str) -> dict[TopicPartition, int | None]:
-    return {tp: info.start_offset for tp, info in list_share_offsets(client, group_id).items()}
-
-
 def _delete_offsets(client: ClusterClient, options: Namespace) -> int:
-    results = sorted(delete_share_offsets(client, options.group[0], set(options.topic)).items())
+    results = sorted(
+        run_blocking(delete_share_offsets(BlockingAdminClient(client), options.group[0], set(options.topic))).items()
+    )
     if options.json:
         for topic, error in results:
             print_json({"topic": topic, "error": error})

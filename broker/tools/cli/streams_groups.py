@@ -10,13 +10,16 @@ from __future__ import annotations
 import re
 import sys
 from argparse import Namespace
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from odradek.broker.admin.client import BlockingAdminClient, run_blocking
+from odradek.broker.admin.errors import OperationError
+from odradek.broker.admin.topics import TopicDeletion, apply_topic_deletion
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.errors import ResponseError, format_error_code
-from odradek.broker.client.groups import commit_offsets, delete_group, fetch_committed_offsets, list_groups
+from odradek.broker.client.errors import ResponseError
+from odradek.broker.client.groups import fetch_committed_offsets, list_groups
 from odradek.broker.client.offsets import list_offsets
 from odradek.broker.client.streams_groups import (
     STREAMS_PROTOCOL_TYPE,
@@ -40,15 +43,13 @@ from odradek.broker.tools.cli.output import Column, format_table, print_json, pr
 from odradek.broker.tools.cli.reset_offsets import (
     CONSUMER_RESET_SCENARIOS,
     OffsetResetPlanner,
-    PartitionOffsets,
     add_relative_reset_options,
     check_inactive,
     resolve_partitions,
     select_reset_scenario,
     show_resets,
 )
-from odradek.broker.tools.cli.topic_admin import delete_topics
-from odradek.protocol.errors import ErrorCode
+from odradek.broker.tools.cli.topic_admin import confirm_deletion
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.messages.streams_group_describe import Assignment, Member
 from odradek.protocol.streams import TaskIds, iterate_topics
@@ -91,6 +92,7 @@ def build_parser() -> CommandParser:
         action="store_true",
         help="with --delete, or --reset-offsets --execute: also delete the repartition and changelog topics",
     )
+    add("--yes", "-y", action="store_true", help="do not ask before deleting internal topics")
     parser.accept_positionals(ACTIONS, name_option="group")
     return parser
 
@@ -273,13 +275,9 @@ def _show_topology(client: ClusterClient, options: Namespace, group: StreamsGrou
 # --- offsets
 
 
-def _fetch_offsets(topics: Collection[str], client: ClusterClient, group_id: str) -> PartitionOffsets:
-    return {tp: commit.offset for tp, commit in fetch_committed_offsets(client, group_id).items() if tp.topic in topics}
-
-
 def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
     planner = OffsetResetPlanner(client, options)
-    plans: dict[str, PartitionOffsets] = {}
+    plans = []
     group_ids = planner.file_group_ids or select_group_ids(client, options, (STREAMS_PROTOCOL_TYPE,))
     groups = [describe_streams_group(client, each) for each in group_ids]
     internal_topics = {name for group in groups for name in group.internal_topics}
@@ -289,18 +287,18 @@ def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
     inactive = [group for group in groups if check_inactive(group.group_id, group.state, options)]
     for group in inactive:
         topics = group.source_topics if options.all_topics else group.consumed_topics
-        plan = plans[group.group_id] = planner.plan(group.group_id, partial(_fetch_offsets, topics))
-        for name in sorted({tp.topic for tp in plan} - topics):
+        plans.append(plan := planner.plan(group.group_id, topics=topics))
+        for name in sorted(plan.topic_ids.keys() - topics):
             raise CommandError(f"The topic '{name}' is not part of the group '{group.group_id}'.")
+    deletions = _confirm_internal_topics(client, inactive, options)
     # 2. Commit before deleting topics, because the commit fails if a member has joined meanwhile.
-    is_complete, all_ids = len(inactive) == len(groups), _list_all_group_ids(client, options)
-    for group in inactive if options.execute else ():
-        if plans[group.group_id]:
-            commit_offsets(client, group.group_id, plans[group.group_id])
-        elif not check_inactive(group.group_id, describe_streams_group(client, group.group_id).state, options):
+    is_complete = len(inactive) == len(groups)
+    for plan in plans if options.execute else ():
+        planner.execute(plan)
+        if plan.changes or check_inactive(plan.group_id, describe_streams_group(client, plan.group_id).state, options):
+            is_complete &= _delete_internal_topics(client, plan.group_id, deletions[plan.group_id])
+        else:
             is_complete = False
-            continue
-        is_complete &= _delete_internal_topics(client, group.group_id, _select_internal_topics(group, all_ids, options))
     show_resets(plans, options)
     return 0 if is_complete else 1
 
@@ -308,7 +306,8 @@ def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
 def _delete_offsets(client: ClusterClient, options: Namespace) -> int:
     group = describe_streams_group(client, options.group[0])  # OffsetDelete would accept a consumer group too
     if options.all_topics:
-        return delete_group_offsets(client, options, _fetch_offsets(group.source_topics, client, group.group_id))
+        committed = fetch_committed_offsets(client, group.group_id)
+        return delete_group_offsets(client, options, [tp for tp in committed if tp.topic in group.source_topics])
     return delete_group_offsets(client, options, resolve_partitions(client, options.topic))
 
 
@@ -317,31 +316,28 @@ def _delete_offsets(client: ClusterClient, options: Namespace) -> int:
 
 def _delete(client: ClusterClient, options: Namespace) -> int:
     streams_group_ids = {each.group_id for each in list_groups(client, (), ("Streams",), (STREAMS_PROTOCOL_TYPE,))}
-    topics_by_group: dict[str, list[str]] = {}
-    all_ids = _list_all_group_ids(client, options)
-
-    def delete(group_id: str) -> None:
-        if group_id not in streams_group_ids:  # DeleteGroups would delete a group of any type
-            message = f"Group '{group_id}' does not exist or is not a streams group."
-            raise ResponseError(ErrorCode.GROUP_ID_NOT_FOUND, message)
-        group = describe_streams_group(client, group_id) if options.delete_all_internal_topics else None
-        delete_group(client, group_id)
-        if group is not None and (topics := _select_internal_topics(group, all_ids, options)):
-            topics_by_group[group_id] = topics
-
     group_ids = select_group_ids(client, options, (STREAMS_PROTOCOL_TYPE,))
-    status = delete_groups(group_ids, delete, "streams", as_json=options.json)
-    cleaned = [f"'{key}'" for key, topics in topics_by_group.items() if _delete_internal_topics(client, key, topics)]
+    described = [each for each in group_ids if each in streams_group_ids and options.delete_all_internal_topics]
+    deletions = _confirm_internal_topics(client, [describe_streams_group(client, each) for each in described], options)
+    deleted = delete_groups(client, group_ids, "streams", as_json=options.json, of_type=streams_group_ids)
+    owners = [key for key, plan in deletions.items() if plan.topics and key in deleted]
+    cleaned = [f"'{key}'" for key in owners if _delete_internal_topics(client, key, deletions[key])]
     if cleaned and not options.json:
         names = ", ".join(cleaned)
         print_lines([f"Deletion of associated internal topics of the streams groups ({names}) was successful."])
-    return status if len(cleaned) == len(topics_by_group) else 1
+    return 0 if deleted == group_ids and len(cleaned) == len(owners) else 1
 
 
-def _list_all_group_ids(client: ClusterClient, options: Namespace) -> list[str]:
-    """List the groups of all types for `_select_internal_topics`, before any of them is deleted."""
-    groups = list_groups(client, protocol_types=None) if options.delete_all_internal_topics else []
-    return [each.group_id for each in groups]
+def _confirm_internal_topics(
+    client: ClusterClient, groups: Sequence[StreamsGroupDescription], options: Namespace
+) -> dict[str, TopicDeletion]:
+    """Plan to delete the internal topics that the options select, by group id."""
+    listed = list_groups(client, protocol_types=None) if options.delete_all_internal_topics else []
+    admin, all_ids = BlockingAdminClient(client), [each.group_id for each in listed]
+    return {
+        group.group_id: confirm_deletion(admin, _select_internal_topics(group, all_ids, options), options)
+        for group in groups
+    }
 
 
 def _select_internal_topics(
@@ -371,13 +367,11 @@ def _is_named_for(group_id: str, topic: str) -> bool:
     return topic.startswith(f"{group_id}-") and _INTERNAL_TOPIC_SUFFIX.search(topic, len(group_id) + 1) is not None
 
 
-def _delete_internal_topics(client: ClusterClient, group_id: str, topics: list[str]) -> bool:
-    """Delete topics, print any errors, and return whether none of the topics remains."""
-    is_complete = True
-    for result in delete_topics(client, topics):
-        if result.error_code not in (ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION):
-            reason, is_complete = result.error_message or format_error_code(result.error_code), False
-            print(
-                f"odradek: Cannot delete the topic '{result.name}' of the group '{group_id}': {reason}", file=sys.stderr
-            )
-    return is_complete
+def _delete_internal_topics(client: ClusterClient, group_id: str, plan: TopicDeletion) -> bool:
+    """Delete topics, print any error, and return whether none of the topics remains."""
+    try:
+        run_blocking(apply_topic_deletion(BlockingAdminClient(client), plan, may_be_missing=True))
+    except OperationError as error:
+        print(f"odradek: Cannot delete all internal topics of the group '{group_id}': {error}", file=sys.stderr)
+        return False
+    return True

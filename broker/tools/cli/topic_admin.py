@@ -7,43 +7,36 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
+from odradek.broker.admin import topics as operations
+from odradek.broker.admin.client import BlockingAdminClient, Topic, run_blocking
+from odradek.broker.admin.errors import OperationError
+from odradek.broker.admin.offset_reset import OffsetReset
+from odradek.broker.admin.records import apply_record_deletion, plan_record_deletion
+from odradek.broker.admin.topic_configs import apply_config_change, plan_config_change
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import ResponseError, UnsupportedApiError, raise_for_error
 from odradek.broker.client.reassignments import OngoingReassignments, list_partition_reassignments
 from odradek.broker.client.requests import (
-    BROKER_DEFAULT,
     TOPIC_RESOURCE,
-    build_alter_configs,
-    build_create_topic,
     build_describe_configs,
 )
-from odradek.broker.tools.cli.delete_records import HIGH_WATERMARK, delete_records
+from odradek.broker.tools.cli.confirmation import confirm, should_ask
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.topic_filter import resolve_topics
-from odradek.broker.tools.cli.units import convert_unit
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages.create_partitions import (
-    CreatePartitionsAssignment,
-    CreatePartitionsRequest,
-    CreatePartitionsTopic,
-)
-from odradek.protocol.messages.delete_topics import DeleteTopicsRequest, DeleteTopicState
 from odradek.protocol.messages.describe_topic_partitions import (
     DescribeTopicPartitionsRequest,
     RequestCursor,
     TopicRequest,
 )
 from odradek.protocol.uuids import ZERO_UUID, format_uuid, parse_uuid
-
-TIMEOUT_MS = 30_000
-MAX_REPLICATION_FACTOR = 32767
 
 DEFAULT_CONFIG_SOURCE = 5
 MIN_ISR_CONFIG = "min.insync.replicas"
@@ -53,121 +46,110 @@ MAX_TOPICS_PER_REQUEST = 200
 
 def create(client: ClusterClient, options: Namespace) -> None:
     """Create the topics."""
-    if options.replication_factor is not None and not 1 <= options.replication_factor <= MAX_REPLICATION_FACTOR:
-        raise CommandError(f"The replication factor must be between 1 and {MAX_REPLICATION_FACTOR} inclusive")
-    if options.partitions is not None and options.partitions < 1:
-        raise CommandError("The partitions must be greater than 0")
     for name in options.positional_names or [options.topic]:
-        _create_topic(client, name, options)
+        creation = operations.create_topic(
+            BlockingAdminClient(client),
+            name,
+            partition_count=options.partitions,
+            replication_factor=options.replication_factor,
+            assignment=_parse_replica_assignment(options.replica_assignment),
+            configs=map(operations.parse_config, options.config),
+            may_exist=options.if_not_exists,
+        )
+        is_created = run_blocking(creation)
+        if options.json:
+            print_json({"topic": name, "created": is_created})
+        elif is_created:
+            print(f"Created topic {name}.")
 
 
-def _create_topic(client: ClusterClient, name: str, options: Namespace) -> None:
-    request = build_create_topic(
-        name,
-        timeout_ms=TIMEOUT_MS,
-        partition_count=options.partitions or BROKER_DEFAULT,
-        replication_factor=options.replication_factor or BROKER_DEFAULT,
-        assignment=_parse_replica_assignment(options.replica_assignment),
-        configs=map(_parse_config, options.config),
-    )
-    [result] = client.request_results(request, "topics", broker=client.find_controller())
-    already_exists = result.error_code == ErrorCode.TOPIC_ALREADY_EXISTS
-    if not (already_exists and options.if_not_exists):
-        raise_for_error(result.error_code, result.error_message)
-    if options.json:
-        print_json({"topic": name, "created": not already_exists})
-    elif not already_exists:
-        print(f"Created topic {name}.")
+def _find_topics(admin: BlockingAdminClient, names: list[str]) -> list[Topic]:
+    return sorted(run_blocking(operations.require_topics(admin, names)).values())
 
 
 def alter(client: ClusterClient, options: Namespace) -> None:
     """Change the configs of the matching topics, and then increase their partition count, which is irreversible."""
-    names = resolve_topics(client, options)
+    admin, names, addition = BlockingAdminClient(client), resolve_topics(client, options), None
     assignment = _parse_replica_assignment(options.replica_assignment)
-    changes = [*map(_parse_config, options.config), *((key, None) for key in options.delete_config)]
-    for name in names if changes else ():
-        update = build_alter_configs(TOPIC_RESOURCE, name, changes)
-        for result in client.request_results(update, "responses", broker=client.find_controller()):
-            raise_for_error(result.error_code, result.error_message)
-        if not options.json:
-            print(f"Completed updating config for topic {name}.")
     if names and options.partitions is not None:
-        cluster = client.fetch_metadata(names)
-        topics = [
-            CreatePartitionsTopic(
-                name=name,
-                count=options.partitions,
-                # --replica-assignment lists all partitions, but the request takes only the new ones.
-                assignments=[
-                    CreatePartitionsAssignment(broker_ids=broker_ids)
-                    for broker_ids in assignment[len(cluster.partitions_for_topic(name)) :]
-                ]
-                if assignment
-                else None,
-            )
-            for name in names
-        ]
-        request = CreatePartitionsRequest(topics=topics, timeout_ms=TIMEOUT_MS)
-        for result in client.request_results(request, "results", broker=client.find_controller()):
-            raise_for_error(result.error_code, result.error_message)
+        addition = operations.plan_partition_addition(
+            _find_topics(admin, names), options.partitions, assignment, allows_internal=not options.is_short_form
+        )
+    if changes := [*map(operations.parse_config, options.config), *((key, None) for key in options.delete_config)]:
+        change_configs(client, names, changes, options, is_quiet=options.json)
+    if addition is not None:
+        run_blocking(operations.apply_partition_addition(admin, addition))
     if options.json:
         print_json({"topics": names, "partitions": options.partitions})
 
 
+def change_configs(
+    client: ClusterClient,
+    names: list[str],
+    changes: list[tuple[str, str | None]],
+    options: Namespace,
+    *,
+    is_quiet: bool,
+) -> None:
+    """Change the configs of some topics. If that deletes records, ask first."""
+    admin = BlockingAdminClient(client)
+    plans = [run_blocking(plan_config_change(admin, name, changes)) for name in names]
+    if (losses := [f"\n  {plan.topic}: {plan.loss}" for plan in plans if plan.loss]) and should_ask(options):
+        confirm(f"It deletes records:{''.join(losses)}", f"Change the configs on {client.connection().address}?")
+    for plan in plans:
+        run_blocking(apply_config_change(admin, plan))
+        if not is_quiet:
+            print(f"Completed updating config for topic {plan.topic}.")
+
+
 def purge(client: ClusterClient, options: Namespace) -> None:
-    """Delete the records of the topics, except for scheduled ones that are not yet due, if the user confirms."""
-    names = resolve_topics(client, options)
-    cluster = client.fetch_metadata(names)
-    if internal := [name for name in names if cluster.topics[name].is_internal]:
-        raise CommandError(f"Topic '{internal[0]}' is internal and cannot be purged")
-    if names and not options.yes:
-        _confirm_purge(names, client.connection().address)
-    failures: dict[str, str] = {}
-    for name in names:
-        results = delete_records(client, dict.fromkeys(cluster.partitions_for_topic(name), HIGH_WATERMARK))
-        for partition, (error, _) in sorted(results.items()):
-            if error is not None:
-                hint = " (cleanup.policy must include delete)" if error.code == ErrorCode.POLICY_VIOLATION else ""
-                failures.setdefault(name, f"{partition}: {error.message}{hint}")
-        if name not in failures and not options.json:
-            print(f"Purged topic {name}.")
-    if options.json:
-        print_json({"purged": [name for name in names if name not in failures]})
-    if failures:
-        raise CommandError(f"Cannot purge {'; '.join(failures.values())}")
-
-
-def _confirm_purge(names: list[str], address: str) -> None:
-    if not sys.stdin.isatty():
+    """Delete the current records of the topics, except for scheduled ones that are not yet due, if the user agrees."""
+    admin, plans, purged, failures = BlockingAdminClient(client), [], [], []
+    topics = _find_topics(admin, resolve_topics(client, options))
+    for reason in filter(None, map(operations.find_read_only_reason, topics)):
+        raise CommandError(reason)
+    if topics and not options.yes and not sys.stdin.isatty():
         raise CommandError("A purge needs confirmation, but standard input is not a terminal; use --yes")
-    question = f"Permanently delete all records of {', '.join(names)} on {address}? [y/N] "
-    print(question, end="", file=sys.stderr, flush=True)
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise CommandError("Nothing was purged")
+    for topic in topics:
+        try:
+            plans.append(run_blocking(plan_record_deletion(admin, topic, topic.partitions, OffsetReset("latest"))))
+        except OperationError as error:
+            failures.append(f"{topic.name}: {error}")
+    if plans and not options.yes:
+        counts = "".join(f"\n  {plan.topic.name}: {plan.record_count:,}" for plan in plans)
+        confirm(f"It deletes these numbers of records:{counts}", f"Purge on {client.connection().address}?")
+    for plan in plans:
+        try:
+            run_blocking(apply_record_deletion(admin, plan))
+        except OperationError as error:
+            failures.append(f"{plan.topic.name}: {error}")
+            continue
+        purged.append(plan.topic.name)
+        if not options.json:
+            print(f"Purged topic {plan.topic.name}.")
+    if options.json:
+        print_json({"purged": purged})
+    if failures:
+        raise CommandError(f"Cannot purge {'; '.join(failures)}")
 
 
 def delete(client: ClusterClient, options: Namespace) -> None:
     """Delete the topics."""
-    names = resolve_topics(client, options)
-    for result in delete_topics(client, names):
-        raise_for_error(result.error_code, result.error_message)
+    admin, names = BlockingAdminClient(client), resolve_topics(client, options)
+    run_blocking(operations.apply_topic_deletion(admin, confirm_deletion(admin, names, options)))
     if options.json:
         print_json({"deleted": names})
 
 
-def delete_topics(client: ClusterClient, names: list[str]) -> list[Any]:
-    """Delete topics by name, and return the result for each of them."""
-    request = DeleteTopicsRequest(
-        topics=[DeleteTopicState(name=name) for name in names], topic_names=names, timeout_ms=TIMEOUT_MS
-    )
-    return client.request_results(request, "responses", broker=client.find_controller()) if names else []
-
-
-def _parse_config(text: str) -> tuple[str, str]:
-    name, equals, value = (part.strip() for part in text.partition("="))
-    if not equals or not name or not value:
-        raise CommandError('Invalid topic config: all configs to be added must be in the format "key=val".')
-    return name, convert_unit(name, value)
+def confirm_deletion(admin: BlockingAdminClient, names: Iterable[str], options: Namespace) -> operations.TopicDeletion:
+    """Plan to delete those of some topics that exist, and ask the user if there is one."""
+    topics = sorted(run_blocking(admin.find_topics(set(names))).values())
+    asks = bool(topics) and should_ask(options)
+    plan = run_blocking(operations.plan_topic_deletion(admin, topics, counts_records=asks, allows_internal=True))
+    if asks:
+        listed = ", ".join(topic.name for topic in topics)
+        confirm(plan.describe_loss(), f"Delete {listed} on {admin.cluster.connection().address}?")
+    return plan
 
 
 def _parse_replica_assignment(text: str | None) -> list[list[int]]:

@@ -33,7 +33,7 @@ ALLOWED_ACTIONS_BY_OPTION = {
     "replication-factor": ("create",),
     "replica-assignment": ("create", "alter"),
     "config": ("create", "alter"),
-    "yes": ("purge",),
+    "yes": ("alter", "purge", "delete"),
     "if-exists": ("alter", "purge", "delete", "describe"),
     "if-not-exists": ("create",),
     "exclude-internal": ("list", "describe"),
@@ -111,7 +111,12 @@ def _build_parser() -> CommandParser:
         help="with --create or --alter: topic config, such as retention.ms=7d (repeatable)",
     )
     add("--delete-config", action="append", default=[], metavar="KEY", help="with --alter: config override to remove")
-    add("--yes", "-y", action="store_true", help="with --purge: do not ask; required without a terminal")
+    add(
+        "--yes",
+        "-y",
+        action="store_true",
+        help="do not ask before destroying records; a purge needs it without a terminal",
+    )
     add("--if-not-exists", action="store_true", help="with --create: do not fail if the topic already exists")
     add(
         "--if-exists",

@@ -3,25 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Mapping
 from functools import partial
 from math import ceil
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, TypeVar
 
-from odradek.broker.admin.client import GetResults
-from odradek.broker.admin.errors import OperationError
+from odradek.broker.admin.client import BuildRequest, GetResults, ParseResponse, PartitionResults, Topic
+from odradek.broker.admin.errors import MAY_TAKE_EFFECT, OperationError
 from odradek.broker.api.forwarding import ForwardingError
+from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.connection_state import decode_response, encode_request
+from odradek.broker.client.errors import ResponseError
+from odradek.broker.client.requests import build_list_offsets, get_group_result, parse_list_offsets
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
+from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.broker.web.server import HttpError, HttpUser
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import FetchRequest
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
-from odradek.storage.types import TopicPartition
+from odradek.storage import types
+
+T = TypeVar("T")
 
 CLIENT_ID = "odradek-console"
 UNAVAILABLE = "503 Service Unavailable"
@@ -62,6 +70,8 @@ class ConsoleClient:
         run_in_executor: Encodes requests and decodes responses.
         throttles: Shared by all HTTP requests.
     """
+
+    timeout_ms = 10_000
 
     def __init__(
         self, components: MonitoredComponents, user: HttpUser, run_in_executor: RunInExecutor, throttles: Throttles
@@ -123,6 +133,7 @@ class ConsoleClient:
         *,
         details: Mapping[str, str],
         node_id: int | None = None,
+        group_id: str | None = None,
     ) -> Any:
         """See `AdminClient`. The result is logged and counted.
 
@@ -130,6 +141,8 @@ class ConsoleClient:
             OperationError: There was no response.
             QuotaExceeded: The request was not sent.
         """
+        if group_id is not None:
+            node_id = await self.find_coordinator(group_id)
         outcome = "NO_RESPONSE"
         try:
             response = await self.request(message, node_id=node_id)
@@ -139,13 +152,83 @@ class ConsoleClient:
             outcome = ErrorCode.THROTTLING_QUOTA_EXCEEDED.name
             raise
         except HttpError as error:
-            raise OperationError(
-                f"No response: {error}. The action may still take effect, so check before you retry."
-            ) from None
+            raise OperationError(f"No response: {error}. {MAY_TAKE_EFFECT}") from None
         finally:
             self._components.audit.record_console_action(
                 action, principal=self._user.principal, host=self._user.host, error=outcome, details=details
             )
+
+    async def send_to_leaders(
+        self,
+        action: str,
+        partitions: Iterable[TopicPartition],
+        build_request: BuildRequest,
+        parse_response: ParseResponse,
+        *,
+        get_details: Callable[[list[TopicPartition]], Mapping[str, str]],
+    ) -> PartitionResults:
+        """See `AdminClient`."""
+
+        def get_results(response: Any) -> Iterable[Any]:
+            return (SimpleNamespace(error_code=code) for _, code, _ in parse_response(response))
+
+        async def send(node_id: int, led: list[TopicPartition]) -> Any:
+            request = await self.compute(partial(build_request, led))
+            return await self.send_change(action, request, get_results, details=get_details(led), node_id=node_id)
+
+        return await self._call_leaders(partitions, send, parse_response)
+
+    async def list_offsets(
+        self, partitions: Iterable[TopicPartition], timestamp: int, *, wait_if_offline: bool = True
+    ) -> PartitionResults:
+        """See `AdminClient`."""
+
+        async def send(node_id: int, led: list[TopicPartition]) -> Any:
+            request = await self.compute(partial(build_list_offsets, led, timestamp, timeout_ms=self.timeout_ms))
+            return await self.request(request, node_id=node_id)
+
+        return await self._call_leaders(partitions, send, parse_list_offsets)
+
+    async def _call_leaders(
+        self,
+        partitions: Iterable[TopicPartition],
+        send: Callable[[int, list[TopicPartition]], Awaitable[Any]],
+        parse_response: ParseResponse,
+    ) -> PartitionResults:
+        results: PartitionResults = {}
+        by_leader: dict[int, list[TopicPartition]] = {}
+        async for tp in sliced(partitions):
+            try:
+                by_leader.setdefault(self.find_leader(*tp), []).append(tp)
+            except HttpError as error:
+                results[tp] = ResponseError(ErrorCode.LEADER_NOT_AVAILABLE, f"{error}."), None
+        for node_id, led in by_leader.items():
+            try:
+                async for tp, code, offset in sliced(parse_response(await send(node_id, led))):
+                    results[tp] = ResponseError(code) if code else None, offset
+            except (HttpError, OperationError) as error:
+                results |= dict.fromkeys(led, (ResponseError(ErrorCode.BROKER_NOT_AVAILABLE, str(error)), None))
+        return results
+
+    async def request_group(self, group_id: str, message: Any, *, version: int | None = None) -> Any:
+        """See `AdminClient`."""
+        node_id = await self.find_coordinator(group_id)
+        return get_group_result(await self.request(message, node_id=node_id, version=version))
+
+    async def find_topics(self, names: Collection[str]) -> dict[str, Topic]:
+        """See `AdminClient`."""
+        return {name: topic async for name in sliced(names) if (topic := self.find_topic(name))}
+
+    def find_topic(self, name: str) -> Topic | None:
+        """Return a topic, or None if it does not exist or the user may not describe it."""
+        image = self.image
+        if (topic := image.topics_by_name.get(name)) is None or not self._user.is_authorized(TOPIC_DESCRIBE, name):
+            return None
+        return Topic(name, topic.topic_id, len(topic.partitions), name in INTERNAL_TOPICS, image.is_mirror_topic(name))
+
+    async def compute(self, function: Callable[[], T]) -> T:
+        """See `AdminClient`."""
+        return await self._run_in_executor(function)
 
     def find_leader(self, topic: str, partition: int) -> int:
         """Return the node id of a partition's leader.
@@ -153,7 +236,7 @@ class ConsoleClient:
         Raises:
             HttpError: The partition does not exist or the user may not describe it (404), or it has no leader (503).
         """
-        state = self.image.partition(TopicPartition(topic, partition))
+        state = self.image.partition(types.TopicPartition(topic, partition))
         if state is None or not self._user.is_authorized(TOPIC_DESCRIBE, topic):
             raise HttpError("404 Not Found", "partition not found")
         if state.leader == NO_LEADER:

@@ -42,7 +42,7 @@ def test_create_configure_produce_and_delete(deployment: Deployment, user_page: 
     page.goto("/topics")
     page.get_by_role("link", name="New topic").click()
     submit(page, "Create topic", name=topic, partitions="2", settings="retention.ms=soon")
-    expect(page.get_by_role("alert")).to_contain_text("INVALID_CONFIG")
+    expect(page.get_by_role("alert")).to_contain_text("Invalid value soon")
     expect(page.get_by_label("Partitions")).to_have_value("2")
     submit(page, "Create topic", settings="retention.ms=1209600000\nsegment.ms=60000")
     expect(page).to_have_url(f"/topics/{topic}")
@@ -123,9 +123,9 @@ def test_reset_commits_the_preview(deployment: Deployment, user_page: Page) -> N
                 expect(page.locator("#active")).to_be_visible()
                 if api.startswith("consumer"):
                     assert preview(2, strategy="time", value="1970-01-01 00:00:02 UTC") == ["1", "1"]
-                    assert preview(2, strategy="earliest") == ["0", "0"]
+                    assert preview(2, strategy="earliest", value="") == ["0", "0"]
                     assert preview(2, strategy="offset", value="99") == ["3", "3"]
-                assert preview(2, strategy="latest") == [str(end), "3"]
+                assert preview(2, strategy="latest", value="") == [str(end), "3"]
                 submit(page, "Apply")
                 expect(page.get_by_role("alert")).to_contain_text("Stop all of its consumers")
             client.append(topic, batches.from_values("after the preview"))

@@ -56,7 +56,7 @@ def test_only_the_previewed_records_are_deleted(deployment: Deployment, user_pag
         unread |= {} if deployment.is_secured else {"hidden-reader": "4"}
         assert {group: row["Unread"] for group, row in table(page, "groups").items()} == unread
 
-        submit(page, "Preview", strategy="latest")
+        submit(page, "Preview", strategy="latest", value="")
         client.append(topic, batches.from_values("after the preview"))
         submit(page, "Delete 6 records", confirmation="other")
         assert post(page, deployment, path, confirmation=topic, topic_id=topic_id, plan="0_0_-1_3") == 400

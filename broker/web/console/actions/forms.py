@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
 from tornado.httputil import HTTPInputError, parse_body_arguments
 
-from odradek.broker.admin.errors import EXPLANATIONS, OperationError, check_results
+from odradek.broker.admin.client import Topic
+from odradek.broker.admin.errors import RECREATED_TOPIC, OperationError, check_results
 from odradek.broker.admin.errors import describe_error as describe_error
 from odradek.broker.admin.parsing import parse_integer, parse_time_ms
 from odradek.broker.metadata.image import TopicImage
@@ -166,10 +167,32 @@ def require_topic(page: PageContext) -> TopicImage:
     return topic
 
 
+def find_topic(page: PageContext, name: str) -> Topic:
+    """Return a topic for an operation, or raise FormError if it does not exist or the user may not describe it."""
+    if (topic := page.client.find_topic(name)) is None:
+        raise FormError(f"The topic {name} does not exist.", "topic")
+    return topic
+
+
+def withdraw_preview(page: PageContext, form: Form, fields: Sequence[str], *segments: str) -> HttpResponse | None:
+    """Redirect to a new preview if a POST request asks for one, or its `fields` differ from the previewed ones.
+
+    The inputs and the confirmation are one form, so that the confirmation of an outdated preview can be recognized.
+    """
+    inputs = {field: form[field] for field in fields if form[field]}
+    if page.request.method != "POST":
+        form["previewed"] = urlencode(inputs)
+    elif form["operation"] == "preview":
+        return redirect(*segments, **inputs)
+    elif form["previewed"] != urlencode(inputs):
+        return redirect(*segments, **inputs, edited=1)
+    return None
+
+
 def check_topic_id(form: Form, topic_id: bytes) -> None:
     """Raise FormError unless the form was opened for this topic, rather than for an earlier one with its name."""
     if form["topic_id"] != topic_id.hex():
-        raise FormError(f"{EXPLANATIONS[ErrorCode.INCONSISTENT_TOPIC_ID]} Nothing was changed.")
+        raise FormError(f"{RECREATED_TOPIC} Nothing was changed.")
 
 
 def require_confirmation(form: Form) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from odradek.broker.admin import groups
 from odradek.broker.security.acl import GROUP_DELETE
 from odradek.broker.web.console.actions.forms import (
     find_denial,
@@ -9,12 +10,10 @@ from odradek.broker.web.console.actions.forms import (
     read_form,
     redirect,
     require_confirmation,
-    send_action,
 )
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.peers import require_group
 from odradek.broker.web.server import HttpResponse
-from odradek.protocol.messages.delete_groups import DeleteGroupsRequest
 
 
 async def delete_group(page: PageContext) -> PageRenderers | HttpResponse:
@@ -24,14 +23,7 @@ async def delete_group(page: PageContext) -> PageRenderers | HttpResponse:
 
     async def submit() -> HttpResponse:
         require_confirmation(form)
-        await send_action(
-            page,
-            "delete_group",
-            DeleteGroupsRequest(groups_names=[page.name]),
-            lambda response: response.results,
-            details={"group": page.name},
-            node_id=None if denial else detail.coordinator,
-        )
+        await groups.delete_group(page.client, page.name)
         return redirect("groups")
 
     return await handle_form(page, form, submit, "delete_group.html", group=detail.group, denial=denial)

@@ -2,29 +2,27 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from odradek.broker.client.requests import TOPIC_RESOURCE, build_alter_configs, build_describe_configs
+from odradek.broker.admin.errors import describe_error
+from odradek.broker.admin.parsing import parse_config_value
+from odradek.broker.admin.topic_configs import apply_config_change, plan_config_change
+from odradek.broker.client.requests import TOPIC_RESOURCE, build_describe_configs
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE_CONFIGS
 from odradek.broker.web.console.actions.forms import (
     INT64_MAX,
     FormError,
     check_topic_id,
-    describe_error,
     find_denial,
     handle_form,
     read_form,
     redirect,
     require_topic,
-    send_action,
 )
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.formatting import format_bytes, format_milliseconds
 from odradek.broker.web.server import HttpError, HttpResponse
 from odradek.config.definition import ConfigKey, ConfigType, OneOf
-from odradek.config.errors import InvalidConfig
 from odradek.config.keys import TOPIC_KEYS
 from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.protocol.errors import ErrorCode
@@ -109,19 +107,13 @@ async def edit_settings(page: PageContext) -> PageRenderers | HttpResponse:
 
     async def submit() -> HttpResponse:
         check_topic_id(form, topic.topic_id)
-        value = setting.inherited_value if is_revert else form.get_text("value")
-        warning = find_data_loss(name, value, {key: each.value for key, each in settings.items()})
-        change = f"{name}={value}"
-        if warning and form["confirmed"] != change:  # a confirmation does not carry over to another value
+        value = None if is_revert else parse_config_value(name, form.get_text("value"), "value")
+        plan = await plan_config_change(page.client, topic.name, [(name, value)], {name: setting.inherited_value})
+        change = f"{name}={plan.planned[name]}"
+        if plan.loss and form["confirmed"] != change:  # a confirmation does not carry over to another value
             form["change"] = change
-            raise FormError(warning, "confirmed")
-        await send_action(
-            page,
-            "revert_setting" if is_revert else "change_setting",
-            build_alter_configs(TOPIC_RESOURCE, topic.name, [(name, None if is_revert else value)]),
-            lambda response: response.responses,
-            details={"topic": topic.name, "setting": name, "old": setting.value, "new": value},
-        )
+            raise FormError(plan.loss, "confirmed")
+        await apply_config_change(page.client, plan)
         return redirect("topics", topic.name, "settings", saved=name)
 
     return await handle_form(page, form, submit, "setting.html", topic=topic, setting=setting, denial=denial)
@@ -162,37 +154,3 @@ def _to_setting(entry: Any, resolver: ConfigResolver) -> Setting:
     return Setting(
         key=key, value=value, source=source, is_override=is_override, synonyms=synonyms, inherited_value=inherited_value
     )
-
-
-def find_data_loss(name: str, value: str, current: Mapping[str, str]) -> str:
-    """Return which records a change makes the broker delete, or an empty string.
-
-    Args:
-        name: The topic setting.
-        value: Its new value. An invalid one deletes nothing, because the broker rejects it.
-        current: The effective values of all settings before the change.
-    """
-    try:
-        old, new = TOPIC_KEYS[name].parse(current[name]), TOPIC_KEYS[name].parse(value)
-    except InvalidConfig:
-        return ""
-    policies = TOPIC_KEYS["cleanup.policy"].parse(current["cleanup.policy"])
-    if name == "cleanup.policy":
-        losses = {
-            "compact": "Compaction will delete every record that has a newer one with the same key, or has no key.",
-            "delete": "Records beyond retention.ms or retention.bytes will be deleted, even the latest of each key.",
-        }
-        return " ".join(loss for policy, loss in losses.items() if policy in new and policy not in old)
-    if name == "remote.storage.enable" and old and not new:
-        return "The records that are only in the remote tier will be deleted."
-    if (
-        name in ("retention.ms", "retention.bytes")
-        and "delete" in policies
-        and 0 <= new < (old if old >= 0 else math.inf)
-    ):
-        if name == "retention.ms":
-            return f"Segments whose newest record is older than {format_milliseconds(new)} will be deleted."
-        return f"The oldest segments of each partition that is larger than {format_bytes(new)} will be deleted."
-    if name in ("delete.retention.ms", "min.compaction.lag.ms") and "compact" in policies and new < old:
-        return f"Compaction will delete {'tombstones' if name.startswith('delete') else 'replaced records'} sooner."
-    return ""

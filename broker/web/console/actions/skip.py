@@ -10,8 +10,9 @@ from functools import partial
 from heapq import nsmallest
 from typing import NamedTuple
 
+from odradek.broker.admin.client import Topic
+from odradek.broker.admin.offsets import MOVED_REASON, ResetPlan, apply_offset_reset, plan_record_skip
 from odradek.broker.client.cluster import TopicPartition
-from odradek.broker.metadata.image import TopicImage
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, GROUP_READ, TOPIC_READ
@@ -21,6 +22,7 @@ from odradek.broker.web.console.actions.forms import (
     FormError,
     check_topic_id,
     find_denial,
+    find_topic,
     handle_form,
     read_form,
     redirect,
@@ -28,9 +30,7 @@ from odradek.broker.web.console.actions.forms import (
 from odradek.broker.web.console.actions.offsets import (
     MAX_TOPIC_CHOICES,
     Group,
-    commit_offsets,
     describe_group,
-    find_topic,
 )
 from odradek.broker.web.console.connect import read_connect_guide
 from odradek.broker.web.console.context import PageContext, PageRenderers
@@ -45,7 +45,6 @@ from odradek.broker.web.server import HttpError, HttpResponse
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 
 MAX_COUNTED_RECORDS = 1_000
-_MOVED_REASON = "The committed offset has moved since you chose the record. Nothing was changed."
 _SHARE_GROUP_REASON = (
     "A share group has no committed offset to move past one record. The broker stops delivering a record when a "
     "consumer rejects it, or when it reaches the group's delivery count limit."
@@ -65,7 +64,8 @@ class WaitingPartition(NamedTuple):
 class SkipPlan(NamedTuple):
     """The effect of committing the offset after `record`."""
 
-    topic: TopicImage
+    reset: ResetPlan
+    topic: Topic
     record: RecordRow
     committed: int | None
     start_offset: int
@@ -84,7 +84,7 @@ async def skip_record(page: PageContext, *, browser: RecordBrowser) -> PageRende
     topics = await page.run_in_executor(lambda: nsmallest(MAX_TOPIC_CHOICES, {row.topic for row in group.rows}))
     if not form["topic"] and len(topics) == 1:
         form["topic"] = topics[0]
-    denial = _SHARE_GROUP_REASON if group.is_share else find_denial(page, GROUP_READ, page.name)
+    denial = _SHARE_GROUP_REASON if group.current.is_share else find_denial(page, GROUP_READ, page.name)
     if form["topic"] and not denial:
         denial = find_denial(page, TOPIC_READ, form["topic"])
     topic = plan = waiting = error = undo_command = None
@@ -105,7 +105,9 @@ async def skip_record(page: PageContext, *, browser: RecordBrowser) -> PageRende
     async def submit() -> HttpResponse:
         if plan is None:
             raise error or FormError(denial or "Choose a record.")
-        return await _apply(page, form, group, plan)
+        await apply_offset_reset(page.client, plan.reset)
+        shown = {"partition": plan.record.partition, "skipped": plan.record.offset, "committed": form["committed"]}
+        return redirect("groups", page.name, "skip", topic=plan.topic.name, **shown)
 
     return await handle_form(
         page,
@@ -123,8 +125,8 @@ async def skip_record(page: PageContext, *, browser: RecordBrowser) -> PageRende
     )
 
 
-def _parse_partition(form: Form, topic: TopicImage) -> int:
-    return form.get_int("partition", 0, len(topic.partitions) - 1)
+def _parse_partition(form: Form, topic: Topic) -> int:
+    return form.get_int("partition", 0, topic.partition_count - 1)
 
 
 def _parse_committed(form: Form) -> int | None:
@@ -143,7 +145,9 @@ async def _find_uncommitted(
         async for row in sliced(group.rows)
         if row.topic == topic and row.end_offset is not None and row.lag is not None
     }
-    positions |= {tp.partition: offset or 0 async for tp, offset in sliced(group.offsets.items()) if tp.topic == topic}
+    positions |= {
+        tp.partition: offset or 0 async for tp, offset in sliced(group.current.offsets.items()) if tp.topic == topic
+    }
     client = TopicClient(page.client, topic)
     errors: dict[int, str] = {}
     starts = await client.list_offsets(partitions, EARLIEST, errors)
@@ -155,9 +159,9 @@ async def _find_uncommitted(
 
 
 async def _list_waiting(
-    page: PageContext, browser: RecordBrowser, group: Group, topic: TopicImage
+    page: PageContext, browser: RecordBrowser, group: Group, topic: Topic
 ) -> ResultPage[WaitingPartition]:
-    partitions, query = range(len(topic.partitions)), parse_list_query(page.request.query, KEEP_ORDER)
+    partitions, query = range(topic.partition_count), parse_list_query(page.request.query, KEEP_ORDER)
     ranges, errors = await _find_uncommitted(page, group, topic.name, partitions)
     indexes = (index for index in partitions if index in errors or ranges[index])
     shown = await page.run_in_executor(partial(paginate, indexes, query, KEEP_ORDER, str))
@@ -168,7 +172,7 @@ async def _list_waiting(
     rows = tuple(
         WaitingPartition(
             partition=index,
-            committed=group.offsets.get(TopicPartition(topic.name, index)),
+            committed=group.current.offsets.get(TopicPartition(topic.name, index)),
             fetched_offset=fetched.get((topic.name, index)),
             progress=progress.get(index),
             record=RecordRow(index, 0, error=errors[index]) if index in errors else next(iter(found[index]), None),
@@ -178,15 +182,14 @@ async def _list_waiting(
     return ResultPage(rows, shown.total, shown.matching, shown.page_count, shown.query)
 
 
-async def _plan(page: PageContext, browser: RecordBrowser, form: Form, group: Group, topic: TopicImage) -> SkipPlan:
+async def _plan(page: PageContext, browser: RecordBrowser, form: Form, group: Group, topic: Topic) -> SkipPlan:
     partition, offset = _parse_partition(form, topic), form.get_int("offset", 0, INT64_MAX)
-    committed = group.offsets.get(TopicPartition(topic.name, partition))
+    committed = group.current.offsets.get(TopicPartition(topic.name, partition))
     if page.request.method == "POST":
         check_topic_id(form, topic.topic_id)
         if _parse_committed(form) != committed:
-            raise FormError(_MOVED_REASON)
-    if committed is not None and offset < committed:
-        raise FormError(f"The group is already past this record. It resumes at offset {committed:,}.", "offset")
+            raise FormError(MOVED_REASON)
+    reset = plan_record_skip(group.current, TopicPartition(topic.name, partition), topic.topic_id, offset)
     ranges, errors = await _find_uncommitted(page, group, topic.name, range(partition, partition + 1))
     if errors:
         raise FormError(errors[partition])
@@ -208,24 +211,13 @@ async def _plan(page: PageContext, browser: RecordBrowser, form: Form, group: Gr
     )
     rows = found[partition]
     if len(rows) == MAX_COUNTED_RECORDS or any(row.error for row in rows):
-        return SkipPlan(topic, stored.row, committed, start_offset, len(earlier), aborted_count=None)
-    return SkipPlan(topic, stored.row, committed, start_offset, len(rows), sum("aborted" in row.marks for row in rows))
-
-
-async def _apply(page: PageContext, form: Form, group: Group, plan: SkipPlan) -> HttpResponse:
-    tp, offset = TopicPartition(plan.topic.name, plan.record.partition), plan.record.offset
-    # Reading the records can take seconds, and OffsetCommit cannot be made conditional.
-    if (await describe_group(page)).offsets.get(tp) != plan.committed:
-        raise FormError(_MOVED_REASON)
-    await commit_offsets(page, "skip_record", group, {tp: offset + 1}, {tp.topic: plan.topic.topic_id})
-    return redirect(
-        "groups", page.name, "skip", topic=tp.topic, partition=tp.partition, skipped=offset, committed=form["committed"]
+        return SkipPlan(reset, topic, stored.row, committed, start_offset, len(earlier), aborted_count=None)
+    return SkipPlan(
+        reset, topic, stored.row, committed, start_offset, len(rows), sum("aborted" in row.marks for row in rows)
     )
 
 
-def _format_undo_command(
-    page: PageContext, group: Group, topic: TopicImage, partition: int, committed: int | None
-) -> str:
+def _format_undo_command(page: PageContext, group: Group, topic: Topic, partition: int, committed: int | None) -> str:
     """Return the shell command that restores a commit or its absence. Options use "=", as a name can start with "-"."""
     is_streams = group.group_type == STREAMS_GROUP_TYPE
     tool, topic_option = ("streams-groups", "--input-topic") if is_streams else ("groups", "--topic")

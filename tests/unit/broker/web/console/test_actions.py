@@ -7,12 +7,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from odradek.broker.admin.client import Topic
+from odradek.broker.admin.offsets import GroupOffsets
+from odradek.broker.admin.topic_configs import find_data_loss
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.web.console.actions.forms import Form, FormError, redirect
 from odradek.broker.web.console.actions.offsets import Group, _select_partitions
 from odradek.broker.web.console.actions.produce import build_record
-from odradek.broker.web.console.actions.settings import find_data_loss
 from odradek.config.keys import TOPIC_KEYS
 from odradek.protocol.records.partitioner import partition_for_key
 
@@ -65,15 +67,15 @@ def test_invalid_record_names_the_field(fields: dict[str, str]) -> None:
     assert caught.value.field == next(iter(fields))
 
 
-def test_reset_of_a_streams_group_requires_a_topic() -> None:
+async def test_reset_of_a_streams_group_requires_a_topic() -> None:
     page, tp = Mock(), TopicPartition("orders", 0)
-    page.client.image.topics_by_name = {"orders": TOPIC}
-    group = Group(1, "streams", "Empty", {tp: 4})
+    page.client.find_topic = {"orders": Topic("orders", bytes(16), 7, False)}.get
+    group = Group("streams", "Empty", GroupOffsets("g", False, {tp: 4}))
     with pytest.raises(FormError) as caught:
-        _select_partitions(page, Form(), group)
+        await _select_partitions(page, Form(), group)
     assert caught.value.field == "topic"
-    assert _select_partitions(page, Form(topic="orders", partitions="0"), group) == [tp]
-    assert _select_partitions(page, Form(), group._replace(group_type="consumer")) == [tp]
+    assert await _select_partitions(page, Form(topic="orders", partitions="0"), group) == [tp]
+    assert await _select_partitions(page, Form(), group._replace(group_type="consumer")) == [tp]
 
 
 def test_redirect_stays_on_the_console() -> None:

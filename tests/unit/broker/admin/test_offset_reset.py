@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from odradek.broker.admin.offset_reset import NoCommittedOffset, OffsetReset
 from odradek.broker.client.cluster import TopicPartition
-from odradek.broker.client.offset_reset import NoCommittedOffset, OffsetReset
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST, UNKNOWN_OFFSET
 
 PARTITION = TopicPartition("t", 0)

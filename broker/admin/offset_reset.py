@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
+from odradek.broker.admin.errors import OperationError
 from odradek.broker.client.cluster import TopicPartition
-from odradek.broker.client.errors import ClientError
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST, UNKNOWN_OFFSET
 
 INACTIVE_STATES = ("Empty", "Dead")
@@ -19,7 +19,7 @@ INACTIVE_STATES = ("Empty", "Dead")
 ResetStrategy = Literal["earliest", "latest", "current", "time", "offset", "shift"]
 
 
-class NoCommittedOffset(ClientError):
+class NoCommittedOffset(OperationError):
     """A partition has no offset to shift."""
 
 
