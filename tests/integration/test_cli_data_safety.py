@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import pty
@@ -12,13 +13,14 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import redirect_stderr, suppress
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from confluent_kafka import Producer
 
+from odradek.broker.tools.cli import main
 from odradek.testing import EmbeddedBroker, Record
 from tests.support.clients import cli
 from tests.support.clients.raw_client import eventually
@@ -39,6 +41,11 @@ def broker() -> Iterator[EmbeddedBroker]:
 @pytest.fixture(autouse=True)
 def address(broker: EmbeddedBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ODRADEK_BOOTSTRAP_SERVER", broker.bootstrap_servers)
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
 
 
 def run(line: str, stdin: str | bytes = "", *, status: int = 0) -> CommandResult:
@@ -237,6 +244,47 @@ def test_control_characters_are_escaped_only_on_a_terminal(broker: EmbeddedBroke
     assert line.isprintable() and json.loads(line)["value"] == text
     assert f"{escaped}\n" in run_on_terminal("groups", "list")
     assert escaped in run_on_terminal("topics", "describe", text)
+
+
+# --- confirmations
+
+
+@pytest.mark.parametrize(
+    ("line", "reply", "loss"),
+    [
+        ("topics delete {}", "n", "(about 1 now) in 1 partition"),
+        ("topics delete --topic {}.*", "y", "(about 1 now) in 1 partition"),
+        ("topics delete {} --yes", "n", ""),
+        ("topics --delete --topic {}", "n", ""),
+        ("topics alter {} -c retention.ms=36h", "", "older than 36h"),
+        ("topics alter {} -c retention.ms=30d", "n", ""),
+        ("configs alter -t {} --add-config cleanup.policy=compact", "n", "Compaction will delete"),
+        ("configs --alter --topic {} --add-config cleanup.policy=compact", "n", ""),
+    ],
+)
+def test_own_spellings_ask_on_a_terminal(broker: EmbeddedBroker, unique: str, line: str, reply: str, loss: str):
+    broker.produce(unique, "record")
+    before = run(f"topics describe {unique}").out
+    with patch.object(sys, "stdin", Terminal(f"{reply}\n")), redirect_stderr(Terminal()) as screen:
+        status = main(line.format(unique).split())
+    assert loss in screen.getvalue() and ("[y/N]" in screen.getvalue()) == bool(loss)
+    is_changed = reply == "y" or not loss
+    assert status == int(not is_changed)
+    assert (cli.run_unchecked("topics", "describe", unique).out != before) == is_changed
+
+
+@pytest.mark.parametrize("verb", ["delete", "purge"])
+def test_records_that_were_not_shown_survive_a_confirmation(broker: EmbeddedBroker, unique: str, verb: str):
+    def reply() -> str:
+        if verb == "delete":
+            run(f"topics delete {unique}")
+        broker.produce(unique, "later")
+        return "y"
+
+    broker.produce(unique, "shown")
+    with patch.object(sys, "stdin", Mock(isatty=lambda: True, readline=reply)), redirect_stderr(Terminal()):
+        assert main(["topics", verb, unique]) == int(verb == "delete")
+    assert [record["value"] for record in export(unique)] == ["later"]
 
 
 # --- offsets files

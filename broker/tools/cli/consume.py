@@ -48,7 +48,7 @@ from odradek.broker.tools.cli.client_options import (
 )
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.filter_options import MessageFilter, add_filter_options, create_filter
-from odradek.broker.tools.cli.options import CommandParser, has_option, parse_key_values
+from odradek.broker.tools.cli.options import CommandParser, has_option, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import format_names, print_warning, write_stdout_bytes
 from odradek.broker.tools.cli.schema_options import add_registry_option, format_reason, open_codec
 from odradek.config.regex import InvalidRegularExpression, compile_pattern, quote_names
@@ -391,7 +391,8 @@ def _resolve_start_position(parser: CommandParser, options: Namespace, propertie
         count = min(abs(options.last), MAX_INT64)
         return StartPosition(EARLIEST, last_per_partition=count, last_total=count)
     if options.offset is not None and options.offset not in NAMED_OFFSETS:
-        number = parse_integer(options.offset.removeprefix("-"))
+        text = options.offset.removeprefix("-")
+        number = parse_non_negative_int(text) if text.isdecimal() else parse_integer(text)
         if number is None or number < 0:
             parser.error(
                 f"The provided offset value '{options.offset}' is incorrect. Valid values are 'earliest', 'latest',"

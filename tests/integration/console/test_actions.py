@@ -87,9 +87,8 @@ def test_create_configure_produce_and_delete(deployment: Deployment, user_page: 
     assert 'odradek_console_actions_total{action="create_topic",result="failure"}' in node.http_get("/metrics")
 
 
-@contextmanager
-def active_member(client: RawClient, api: str, group: str, topic: str) -> Iterator[None]:
-    """Keep a member in a consumer group or share group."""
+def join(client: RawClient, api: str, group: str, topic: str) -> None:
+    """Add a member to a consumer group or share group."""
     fields = {"group_id": group, "member_id": "member"}
     joining = {"rebalance_timeout_ms": 60_000, "topic_partitions": []} if api.startswith("consumer") else {}
     eventually(
@@ -97,8 +96,14 @@ def active_member(client: RawClient, api: str, group: str, topic: str) -> Iterat
             not client.request(api, 1, member_epoch=0, subscribed_topic_names=[topic], **fields, **joining).error_code
         )
     )
+
+
+@contextmanager
+def active_member(client: RawClient, api: str, group: str, topic: str) -> Iterator[None]:
+    """Keep a member in a consumer group or share group."""
+    join(client, api, group, topic)
     yield
-    assert not client.request(api, 1, member_epoch=-1, **fields).error_code
+    assert not client.request(api, 1, member_epoch=-1, group_id=group, member_id="member").error_code
 
 
 @pytest.mark.sampled(one_in=2)
