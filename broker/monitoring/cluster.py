@@ -72,7 +72,7 @@ class ClusterMonitor:
         if reason := self.health.write_error:
             yield RemoteProblem("Writes are failing", reason, "WRITES_FAILING")
         if reason := self.database_usage.limit_error:
-            yield RemoteProblem("Producers are rejected", reason, "WRITES_FAILING")
+            yield RemoteProblem("Producers are rejected", reason, "DATABASE_FULL")
         if reason := self.context.writer.clock_error:
             yield RemoteProblem("A clock is wrong", reason, "CLOCK_SKEW")
         if self.wal.capacity.is_rejecting:

@@ -140,9 +140,6 @@ async def _add_mirrors(builder: _SampleBuilder, components: MonitoredComponents)
 def _add_cluster(builder: _SampleBuilder, components: MonitoredComponents) -> None:
     if (cluster := components.cluster) is None:
         return
-    if (coordinators := components.get_coordinators()) is not None:
-        for node_id, broker in coordinators.image.brokers.items():
-            builder.add("fenced_brokers", broker.fenced, str(node_id))
     builder.add_slow("slow_commits", cluster.wal.commit_seconds)
     builder.add("wal_full", cluster.wal.capacity.is_full)
     builder.add("offload_age_seconds", cluster.offloader.age_s)

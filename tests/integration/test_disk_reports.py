@@ -10,6 +10,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_cluster_run, is_reference_run
+from tests.support.checkers.verdict import read_status
 from tests.support.clients import cli
 from tests.support.clients.groups import find_coordinator
 from tests.support.clients.metrics_scraper import scrape
@@ -66,7 +67,9 @@ def test_budget_is_previewed_and_its_deletions_are_reported(broker_factory: Brok
 
         assert any(client.produce("archive", batch).error_code for _ in range(40))
         assert all(scrape(broker)["odradek_log_dir_full"].values())
-        assert 'data-kind="disk_full"' in broker.http_get("/")
+        checks = read_status(f"--url=http://{broker.host}:{broker.http_port}", bootstrap=broker.bootstrap)["checks"]
+        [problem] = [each["detail"] for each in checks if each["name"] == "problem" and each["level"] == "error"]
+        assert re.search("exhausted.* Largest topics: archive .* Fastest-growing: .*archive", problem)
         assert read_disks(broker)["log_dirs"][0]["forecast"]["full_in_ms"] == 0
     assert broker.stop() == 0
     assert sum(map(int, re.findall(r"early topic=events bytes=\d+ records=(\d+)", broker.log_text()))) == 40

@@ -1,6 +1,5 @@
 """A broker reports that its only disk hangs, and still observes the shutdown timeout."""
 
-import json
 import subprocess
 import sys
 from pathlib import Path
@@ -8,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.brokers.process import BrokerFactory, is_reference_run
-from tests.support.clients import cli
+from tests.support.checkers.verdict import read_status
 from tests.support.clients.raw_client import eventually
 from tests.support.faults.hanging_file import RESPONDS_MARKER, environment_hanging_on
 from tests.support.formats import batches
@@ -45,7 +44,7 @@ def test_hung_disk_is_reported_during_and_after_the_stall(broker_factory: Broker
     assert response.topics[0].partitions[0].offset == 0
     eventually(lambda: f"{metric} 0" in broker.http_get("/metrics"))
     url = f"http://{broker.host}:{broker.http_port}"
-    checks = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)["checks"]
+    checks = read_status("--url", url, bootstrap=broker.bootstrap)["checks"]
     warnings = {
         each["name"] for each in checks if each["level"] != "ok" and f"{broker.data_directory} " in each["detail"]
     }

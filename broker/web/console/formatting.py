@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from heapq import nsmallest
 
@@ -20,6 +20,12 @@ _TIME_UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
 def format_count(value: int | None) -> str:
     """Format an integer with thousands separators."""
     return NO_VALUE if value is None else f"{value:,}"
+
+
+def format_list(names: Sequence[str], max_count: int = 3, *, total: int = 0) -> str:
+    """Join the first `max_count` names with commas, and count the others. `total` includes any that are not passed."""
+    count = max(total, len(names)) - max_count
+    return ", ".join(names[:max_count]) + (f" and {count:,} more" if count > 0 else "")
 
 
 def format_compact_count(value: int) -> str:

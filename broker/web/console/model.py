@@ -12,14 +12,10 @@ from typing import NamedTuple
 
 from odradek.broker.monitoring.lag.history import LagSample
 from odradek.broker.runtime.loggers import RecentLogEntry
+from odradek.broker.web.console.verdict import HealthLevel as HealthLevel
+from odradek.broker.web.console.verdict import Verdict
 
-
-class HealthLevel(Enum):
-    """The severity of a health issue."""
-
-    OK = "ok"
-    WARNING = "warning"
-    ERROR = "error"
+MAX_LISTED_ISSUES = 50
 
 
 class Visibility(Enum):
@@ -57,6 +53,16 @@ class HealthIssue(NamedTuple):
     offers_skip: bool = False
     age_seconds: int = 0
     """The time since the check. A large broker runs its checks in the background."""
+    log_dir: str = ""
+    """The directory that a problem of a disk concerns."""
+    node_ids: tuple[int, ...] = ()
+    """All brokers that have reported the problem."""
+    effects: tuple[str, ...] = ()
+    """The messages of the problems that follow from this one."""
+
+    def name_reporters(self) -> str:
+        """Return text such as "brokers 1, 2"."""
+        return f"broker{'s' * (len(self.node_ids) > 1)} {', '.join(map(str, self.node_ids))}"
 
 
 class RequestErrorRow(NamedTuple):
@@ -104,6 +110,9 @@ class BrokerHealth(NamedTuple):
 
     phase: str
     issues: tuple[HealthIssue, ...]
+    """One for each cause."""
+    effects: tuple[HealthIssue, ...] = ()
+    """Those that follow from one of `issues`. Only the page of their topic lists them separately."""
 
     @property
     def is_ready(self) -> bool:
@@ -119,11 +128,20 @@ class BrokerHealth(NamedTuple):
     @property
     def headline(self) -> str:
         """A short description of the broker's state."""
+        return self.describe(self.level)
+
+    def describe(self, level: HealthLevel) -> str:
+        """Return the headline for a `level`, which may also cover the checks of the verdict."""
         if self.is_ready:
-            return f"Running with {self.level.value}s" if self.issues else "Running"
+            return "Running" if level is HealthLevel.OK else f"Running with {level.value}s"
         if self.phase == "stopped":
             return "Stopped"
         return "Stopping" if self.phase.startswith("stop") else "Starting"
+
+    def select_listed(self) -> tuple[HealthIssue, ...]:
+        """Return the issues of a report. The first of each kind precedes all others, so that no kind hides another."""
+        first = {issue.kind: issue for issue in reversed(self.issues)}
+        return tuple(sorted(self.issues, key=lambda issue: issue is not first[issue.kind])[:MAX_LISTED_ISSUES])
 
 
 class TimeSeries(NamedTuple):
@@ -419,6 +437,11 @@ class BrokerRow(NamedTuple):
     report: MemberState | None
     """None if the broker has not responded, or runs a version before 0.5.0."""
 
+    @property
+    def address(self) -> str:
+        """The host and port of its first listener."""
+        return self.listeners[0].partition("://")[2]
+
 
 class DatabaseRiskRow(NamedTuple):
     """See `DatabaseRisk`."""
@@ -524,6 +547,8 @@ class Overview(NamedTuple):
     """None on a single node. `traffic` covers only this broker."""
     build_advice: str = ""
     """How to get the compiled modules, if the broker runs without them."""
+    verdict: Verdict | None = None
+    """None unless the user may describe everything."""
 
 
 class SettingRow(NamedTuple):

@@ -26,7 +26,12 @@ from odradek.broker.web.console.actions.settings import edit_settings
 from odradek.broker.web.console.actions.skip import skip_record
 from odradek.broker.web.console.actions.topics import add_partitions, create_topic, delete_topic
 from odradek.broker.web.console.client import ConsoleClient, Throttles
-from odradek.broker.web.console.cluster_health import gather_issues, gather_member_states, gather_request_errors
+from odradek.broker.web.console.cluster_health import (
+    add_verdict,
+    gather_issues,
+    gather_member_states,
+    gather_request_errors,
+)
 from odradek.broker.web.console.connect import read_connect_guide, show_connect
 from odradek.broker.web.console.context import PageContext, PageHandler, PageRenderers
 from odradek.broker.web.console.disks import show_disks
@@ -190,6 +195,7 @@ class ConsolePages:
                 limits=read_limits(components),
                 recent_logs=components.recent_logs.newest_first(),
             )
+        overview = await add_verdict(page, overview)
         is_empty = not any(
             topic.record_count or topic.elsewhere_count for topic in inventory.topics if not topic.name.startswith("_")
         )

@@ -43,6 +43,7 @@ from odradek.broker.web.console.readers.request_errors import read_request_error
 from odradek.broker.web.console.readers.resources import read_partition_range, read_topic_range
 from odradek.broker.web.console.readers.retention import read_retention
 from odradek.broker.web.console.readers.streams_groups import read_streams_group
+from odradek.broker.web.console.readers.topic_usage import read_topic_usage
 from odradek.broker.web.server import HttpError, HttpUser
 
 T = TypeVar("T")
@@ -65,6 +66,7 @@ READERS: dict[str, Reader[Any]] = {
         read_retention,
         read_streams_group,
         read_topic_range,
+        read_topic_usage,
         read_unread_groups,
     )
 }

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from odradek.broker.web.console.model import BrokerHealth, Overview
 from odradek.broker.web.console.pagination import ROWS_PER_PAGE, ResultPage, top_groups, top_topics
 from odradek.broker.web.console.truncation import truncate_view
+from odradek.broker.web.console.verdict import Verdict
 
 
 def truncate_overview(overview: Overview) -> Overview:
@@ -37,12 +38,10 @@ def encode_json(value: Any) -> bytes:
 
 def _to_json_value(value: Any) -> Any:
     if isinstance(value, BrokerHealth):
-        # The first issue of each kind precedes all others, so that a frequent kind hides no other one.
-        first = {issue.kind: issue for issue in reversed(value.issues)}
-        issues = sorted(value.issues, key=lambda issue: issue is not first[issue.kind])
-        listed = value._replace(issues=tuple(issues[:ROWS_PER_PAGE]))
-        summary = {"is_ready": value.is_ready, "level": value.level.value, "issue_count": len(issues)}
-        return summary | _to_json_object(listed)
+        summary = {"is_ready": value.is_ready, "level": value.level.value, "issue_count": len(value.issues)}
+        return summary | {"phase": value.phase, "issues": _to_json_value(value.select_listed())}
+    if isinstance(value, Verdict):
+        return {"level": value.level.value} | _to_json_object(value)
     if isinstance(value, dict):
         return {name: _to_json_value(field) for name, field in value.items()}
     if isinstance(value, tuple):

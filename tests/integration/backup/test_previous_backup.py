@@ -17,6 +17,7 @@ from odradek.broker.tools.backup.destination import SPACE_FACTOR
 from tests.integration.backup.test_restore import forge, read_members
 from tests.support.brokers import log_dirs, tiered
 from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.checkers.verdict import read_status
 from tests.support.clients import cli
 from tests.support.clients.backups import BALLAST, back_up, fill_ballast, restore, try_backup
 from tests.support.clients.offsets import commit
@@ -79,7 +80,7 @@ def fail_backup(broker: BrokerProcess, path: Path) -> str:
 def check_backups(broker: BrokerProcess) -> tuple[str, str]:
     """Return the level and the detail that `odradek status` reports."""
     url = f"http://{broker.host}:{broker.http_port}"
-    report = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)
+    report = read_status("--url", url, bootstrap=broker.bootstrap)
     [check] = [each for each in report["checks"] if each["name"] == "backed up"]
     return check["level"], check["detail"]
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterator
 from contextlib import closing
@@ -28,7 +27,8 @@ from tests.support.brokers.database_store import (
     wait_for_offload,
 )
 from tests.support.brokers.process import BrokerFactory, BrokerProcess, BrokerStartupError
-from tests.support.clients import admin, cli
+from tests.support.checkers.verdict import read_status
+from tests.support.clients import admin
 from tests.support.clients.http_client import http_get
 from tests.support.clients.metrics_scraper import scrape
 from tests.support.clients.offsets import commit, fetch_committed
@@ -47,10 +47,10 @@ def own_postgres() -> Iterator[Postgres]:
         yield postgres
 
 
-def read_status(broker: BrokerProcess, name: str) -> tuple[str, str]:
+def read_line(broker: BrokerProcess, name: str) -> tuple[str, str]:
     """Return the level and the text of the first line of `odradek status` with that name."""
     url = f"--url=http://{broker.host}:{broker.http_port}"
-    checks = json.loads(cli.run_unchecked("status", "--json", url, bootstrap=broker.bootstrap).out)["checks"]
+    checks = read_status(url, bootstrap=broker.bootstrap)["checks"]
     return next(((each["level"], each["detail"]) for each in checks if each["name"] == name), ("", ""))
 
 
@@ -93,7 +93,7 @@ def test_an_unprivileged_role_is_enough_and_no_snapshots_are_taken(cluster_facto
     load.flush()
     drop_caches(cluster)
     load.check(cluster.bootstrap)
-    level, text = read_status(broker, "backed up")
+    level, text = read_line(broker, "backed up")
     assert level == "unknown" and "archiving" not in text
     assert cluster.query("SELECT extname FROM pg_extension") == [["plpgsql"]]
     assert not cluster.query("SELECT 1 FROM pg_largeobject_metadata UNION ALL SELECT 1 FROM odradek.snapshots")
@@ -149,20 +149,22 @@ def test_the_size_limit_rejects_only_producers(cluster_factory: ClusterFactory) 
             eventually(lambda: 4 * MIB < scrape(broker)["odradek_cluster_postgres_stored_bytes"][frozenset()] < 5 * MIB)  # noqa: B023
             page = broker.http_get("/broker")
             assert re.search(r"Stored in PostgreSQL.*>4(\.\d+)?\sMiB<.*>3(\.0+)?\sMiB<", page, re.S)
-            level, text = read_status(broker, "database")
+            level, text = read_line(broker, "database")
             assert level == "warning" and re.search(r"stores 4(\.\d+)?\sMiB.*stores 3(\.0+)?\sMiB", text), text
             assert re.search(r"grown by 4(\.\d+)?\sMiB", text), text
-            assert MAX_BYTES in read_status(broker, "problem")[1]
-        level, text = read_status(cluster[1], "backed up")
+            text = read_line(broker, "problem")[1]
+            assert MAX_BYTES in text and re.search(r"Largest topics: large \(4.*growing: large .*brokers 1, 2", text)
+        level, text = read_line(cluster[1], "backed up")
         assert level == "unknown" and "archiving is off" in text
 
-        set_limit(100 * MIB)
+        set_limit(5 * MIB)
         small.flush()
+        eventually(lambda: "Largest topics: large" in read_line(cluster[1], "database")[1], timeout_s=TIMEOUT_S)
         reach_limit(3 * MIB)
         client.delete_topic("large")
         small.flush()
     small.check(cluster.bootstrap)
-    assert read_status(cluster[1], "database")[0] == "ok" and MAX_BYTES not in read_status(cluster[1], "problem")[1]
+    assert read_line(cluster[1], "database")[0] == "ok" and MAX_BYTES not in read_line(cluster[1], "problem")[1]
 
 
 def test_a_quiet_topic_does_not_keep_the_space_of_a_deleted_one(cluster_factory: ClusterFactory) -> None:
@@ -186,7 +188,7 @@ def test_status_reports_the_archiving_of_postgres(own_postgres: Postgres, cluste
     def wait_for_status(level: str, pattern: str) -> None:
         def has_status() -> bool:
             own_postgres.query("SELECT pg_switch_wal()")
-            found = read_status(cluster[1], "backed up")
+            found = read_line(cluster[1], "backed up")
             assert found[0] == level and re.search(pattern, found[1]), found
             return True
 

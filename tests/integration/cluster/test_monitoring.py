@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,8 @@ import pytest
 from odradek.broker.monitoring.collectors.registry import list_metrics
 from odradek.protocol.records.builder import build_batch
 from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.brokers.process import BrokerProcess
+from tests.support.checkers.verdict import read_status
 from tests.support.clients.metrics_scraper import scrape
 from tests.support.clients.offsets import commit
 from tests.support.clients.raw_client import eventually
@@ -28,6 +31,8 @@ REPLICATION_ALARMS = (
     *("kafka_server_replicamanager_underreplicatedpartitions", "kafka_topic_partition_under_replicated_partition"),
     *("kafka_server_replicamanager_underminisrpartitioncount", "kafka_server_replicamanager_atminisrpartitioncount"),
 )
+LOAD_PROBLEMS = ("event_loop_lags", "slow_disk", "low_disk")
+"""These depend on the machine."""
 ACTIVE_CONTROLLERS = "kafka_controller_kafkacontroller_activecontrollercount"
 
 
@@ -186,17 +191,45 @@ def test_failover_and_restart_are_counted(cluster_factory: ClusterFactory) -> No
     assert min(scrape(cluster[1])["odradek_cluster_restarts_total"].values()) >= 1
 
 
-def test_database_outage_is_reported(cluster_factory: ClusterFactory) -> None:
-    cluster = cluster_factory(size=1)
+def read_lines(broker: BrokerProcess, *names: str) -> list[tuple[str, str]]:
+    """Return the level and the text of some lines of `odradek status`, which the broker's overview also shows."""
+    report = read_status(f"--url=http://{broker.host}:{broker.http_port}", bootstrap=broker.bootstrap)
+    return [(each["level"], each["detail"]) for each in report["checks"] if each["name"] in names]
+
+
+def test_every_member_reports_a_stopped_member_and_a_missing_standby(cluster_factory: ClusterFactory) -> None:
+    cluster = cluster_factory(PROPERTIES)
+    assert cluster[3].stop() == 0
+    cluster.restart(2)
+
+    def check(broker: BrokerProcess) -> bool:
+        lines = read_lines(broker, "durable", "failover", "member")
+        assert [level for level, _ in lines] == ["warning", "warning", "ok", "ok", "warning"], lines
+        assert "no synchronous standby" in lines[0][1] and "Losing one machine" in lines[1][1]
+        assert "has left the cluster" in lines[4][1]
+        assert broker.http_get("/").count('data-kind="cluster_shrank"') == 1
+        return True
+
+    for node_id in (1, 2):
+        eventually(partial(check, cluster[node_id]), timeout_s=TIMEOUT_S)
+
+
+def test_database_outage_is_one_problem(cluster_factory: ClusterFactory) -> None:
+    cluster = cluster_factory(PROPERTIES, size=2)
     postgres, name = cluster.postgres, cluster.database
     postgres.query(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
     try:
         postgres.query(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{name}'")
-        eventually(lambda: values(cluster, "odradek_cluster_lease_held") == [0], timeout_s=TIMEOUT_S)
-        assert values(cluster, "odradek_cluster_postgres_available") == values(cluster, ACTIVE_CONTROLLERS) == [0]
+        eventually(lambda: values(cluster, "odradek_cluster_lease_held") == [0, 0], timeout_s=TIMEOUT_S)
+        assert values(cluster, "odradek_cluster_postgres_available") == values(cluster, ACTIVE_CONTROLLERS) == [0, 0]
         assert "PostgreSQL" in cluster[1].http_get("/healthz")
-        assert status(cluster, 1)["broker"]["health"]["level"] == "error"
+        for node_id in (1, 2):
+            health = status(cluster, node_id)["broker"]["health"]
+            first, *others = health["issues"]
+            assert (health["level"], first["kind"], first["node_ids"]) == ("error", "database_unavailable", [1, 2])
+            assert first["effects"] and {each["kind"] for each in others} <= set(LOAD_PROBLEMS)
+            assert [level for level, _ in read_lines(cluster[node_id], "problem")].count("error") == 1
         assert ">expired<" in cluster[1].http_get("/broker")
     finally:
         postgres.query(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
-    eventually(lambda: values(cluster, ACTIVE_CONTROLLERS) == [1], timeout_s=TIMEOUT_S)
+    eventually(lambda: sum(values(cluster, ACTIVE_CONTROLLERS)) == 1, timeout_s=TIMEOUT_S)

@@ -283,7 +283,7 @@ def test_offline_log_dir_is_reported(page: Page, broker: BrokerProcess) -> None:
     assert state == f"offline log directory {log_dir} was removed or replaced"
     assert "log directory offline" in text(page, "#recent-logs")
     page.goto(base_url(broker) + "/groups")
-    assert re.search(r"\d+ problems", text(page, "#banner"))
+    assert re.search(r"\d+ problem", text(page, "#banner"))
 
 
 def test_startup_progress_is_shown(page: Page, console: list[str], broker: BrokerProcess) -> None:

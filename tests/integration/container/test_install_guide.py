@@ -65,7 +65,7 @@ class Administrator:
         return self.run("\n".join(code_blocks(f"how-to/{page}", heading=heading)), is_online=is_online)
 
     def get_broker_version(self) -> str:
-        return re.findall(r"has run Odradek (\S+)", self.run(f"sudo odradek status {LOGIN} || true"))[0]
+        return re.findall(r"(?:has run|broker runs) Odradek (\S+)", self.run(f"sudo odradek status {LOGIN} || true"))[0]
 
 
 @contextmanager

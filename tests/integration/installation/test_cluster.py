@@ -24,6 +24,7 @@ from odradek.config.loader import load_config
 from odradek.testing.postgres import PostgresServer
 from tests.support.checkers.guides import TIMEOUT_S
 from tests.support.checkers.history.nemesis import ReplicatedPostgres
+from tests.support.checkers.verdict import read_status
 from tests.support.clients import cli
 from tests.support.clients.http_client import basic
 from tests.support.clients.raw_client import eventually
@@ -98,7 +99,7 @@ class Machine:
 
     def check(self, name: str) -> list[tuple[str, str]]:
         """Return the level and the text of the lines of `status` that have a name."""
-        checks = json.loads(cli.run_unchecked("status", "--json", *self.login).out)["checks"]
+        checks = read_status(*self.login)["checks"]
         return [(each["level"], f"{each['detail']} {each['nextStep']}") for each in checks if each["name"] == name]
 
     def list_secrets(self) -> set[str]:

@@ -11,27 +11,29 @@ import time
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from odradek._properties import parse_properties
+from odradek.broker.security.http_client import HttpClient
 from odradek.broker.tools.installation import certificates
 from odradek.broker.web.console.readers.diagnosis import CACHE_NS
 from odradek.storage.env.mounts import is_memory_file_system
 from tests.integration.installation.conftest import Server
 from tests.support.brokers.process import BrokerFactory, BrokerProcess
 from tests.support.checkers.guides import Terminal
+from tests.support.checkers.verdict import read_status
 from tests.support.clients import cli
 from tests.support.clients.raw_client import eventually
-from tests.support.clients.tool_host import CommandResult
 from tests.support.harnesses.clocks import ShiftedClock
 from tests.support.runner.ports import free_port
 
 pytestmark = pytest.mark.single_node("starts its own brokers")
 
-LEVELS = ("ok", "warning", "error")
 FREE_SPACE_SHIM = """
 import os
 _statvfs = os.statvfs
@@ -42,12 +44,12 @@ os.statvfs = statvfs
 """
 
 
-def find_faults(result: CommandResult) -> dict[str, str]:
+def read_report(server: Server) -> dict[str, Any]:
+    return read_status("--command-config", str(server.directory / "admin.properties"))
+
+
+def find_faults(report: dict[str, Any]) -> dict[str, str]:
     """Return the details by check. The build and the console's other problems depend on the machine."""
-    report = json.loads(result.out)
-    assert (
-        LEVELS[result.code] == report["verdict"] == max((each["level"] for each in report["checks"]), key=LEVELS.index)
-    )
     faults = {each["name"]: each["detail"] for each in report["checks"] if each["level"] != "ok"}
     return {name: detail for name, detail in faults.items() if name not in ("compiled", "problem", "disk")}
 
@@ -56,10 +58,10 @@ def test_an_installation_passes_until_a_topic_leaves_the_journal(server: Server)
     if is_memory_file_system(server.directory.stat().st_dev):
         pytest.skip("the temporary directory is on tmpfs, which is not durable")
     server.run("backup", "create", "backup.tar")
-    assert not find_faults(server.run("status", "--json"))
+    assert not find_faults(read_report(server))
     assert f"{server.directory}/data has " in server.run("status").out
     server.run("topics", "create", "clicks", "--config", "journal.enable=false")
-    assert "clicks" in find_faults(server.run("status", "--json"))["durable"]
+    assert "clicks" in find_faults(read_report(server))["durable"]
     server.run("topics", "delete", "clicks")
 
 
@@ -73,21 +75,21 @@ def test_a_listener_that_only_requests_certificates_is_not_secured(tmp_path: Pat
         "ssl.truststore.location=ca.pem",
     )
     with terminal.serving(" --override ".join(["odradek serve server.properties", *overrides])):
-        result = cli.run_unchecked("status", "--json", "--command-config", "admin.properties")
+        result = read_status("--command-config", "admin.properties")
     assert "SSL needs no login" in find_faults(result)["secured"]
 
 
 def test_a_user_with_a_partial_view_gets_no_healthy_verdict(server: Server) -> None:
     server.run("users", "create", "shop")
     url = (server.directory / "admin.properties").read_text().rpartition("odradek.url=")[2].strip()
-    result = cli.run_unchecked("status", "--json", "--command-config", "shop.properties", "--url", url)
+    result = read_status("--command-config", "shop.properties", "--url", url)
     assert "administrator" in find_faults(result)["console"]
 
 
 def test_a_stopped_broker_is_an_error() -> None:
-    result = cli.run_unchecked("status", "--json", bootstrap=f"127.0.0.1:{free_port()}")
-    assert result.code == 2 and find_faults(result).keys() == {"connection"}
-    assert "systemctl status" in result.out
+    result = read_status(bootstrap=f"127.0.0.1:{free_port()}")
+    assert result["verdict"] == "error" and find_faults(result).keys() == {"connection"}
+    assert "systemctl status" in str(result)
 
 
 def test_a_wrong_password_has_a_next_step(server: Server) -> None:
@@ -108,9 +110,9 @@ def test_every_missing_safeguard_is_reported(tmp_path: Path) -> None:
         "advertised.listeners=SASL_SSL://127.0.0.1:19092",
     )
     with terminal.serving(" --override ".join(["odradek serve server.properties", *overrides])):
-        result = cli.run_unchecked("status", "--json", "--command-config", "admin.properties")
+        result = read_status("--command-config", "admin.properties")
         text = cli.run_unchecked("status", "--command-config", "admin.properties").out
-    assert result.code == 2 and "in 9 days" in text and "Verdict: 1 error and " in text
+    assert result["verdict"] == "error" and "in 9 days" in text and "Verdict: 1 error and " in text
     assert find_faults(result).keys() == {"reachable", "durable", "secured", "backed up", "certificate"}
 
 
@@ -119,8 +121,20 @@ def test_a_development_broker_is_unsecured_and_not_confused_with_another(
 ) -> None:
     for console, expected in ((broker, {"secured", "backed up"}), (broker_factory(), {"console"})):
         url = f"http://127.0.0.1:{console.http_port}"
-        result = cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap)
+        result = read_status("--url", url, bootstrap=broker.bootstrap)
         assert find_faults(result).keys() >= expected
+
+
+def test_a_broker_without_a_verdict_is_named_with_its_version(
+    broker: BrokerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    document = json.loads(broker.http_get("/status.json"))
+    del document["verdict"]
+    document["broker"]["info"]["version"] = "0.4.9"
+    response = SimpleNamespace(status=200, body=json.dumps(document).encode())
+    monkeypatch.setattr(HttpClient, "send", lambda *_, **__: response)
+    report = read_status("--url", f"http://127.0.0.1:{broker.http_port}", bootstrap=broker.bootstrap)
+    assert report["verdict"] == "warning" and "0.4.9" in find_faults(report)["console"]
 
 
 def test_a_failed_backup_is_reported_until_the_next_one_succeeds(
@@ -132,16 +146,16 @@ def test_a_failed_backup_is_reported_until_the_next_one_succeeds(
         monkeypatch.setattr("sys.stdin", records)
         assert not server.run("produce", "large").code
     assert server.run("backup", "create", "/dev/full").code
-    eventually(lambda: "failed" in find_faults(server.run("status", "--json")).get("backed up", ""), timeout_s=60)
+    eventually(lambda: "failed" in find_faults(read_report(server)).get("backed up", ""), timeout_s=60)
     server.run("backup", "create", "backup.tar")
-    assert "backed up" not in find_faults(server.run("status", "--json"))
+    assert "backed up" not in find_faults(read_report(server))
 
 
 def test_denials_and_failed_logins_are_listed_immediately(server: Server) -> None:
     """DAY-10, with a stock client. Its requests for optional information are not problems."""
 
     def list_problems() -> list[str]:
-        checks = json.loads(server.run("status", "--json").out)["checks"]
+        checks = read_report(server)["checks"]
         return [each["detail"] for each in checks if each["name"] == "problem" and "till-app" in each["detail"]]
 
     server.run("users", "create", "till-app", "--produce", "receipts")
@@ -171,7 +185,7 @@ def test_a_report_states_that_it_omits_problems(broker_factory: BrokerFactory) -
         with closing(Consumer({"bootstrap.servers": broker.bootstrap, "group.id": f"g{number}"})) as consumer:
             consumer.commit(offsets=[TopicPartition("t", 0, 5)], asynchronous=False)
     url = f"http://127.0.0.1:{broker.http_port}"
-    faults = find_faults(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap))
+    faults = find_faults(read_status("--url", url, bootstrap=broker.bootstrap))
     assert int(re.findall(r"\d+", faults["incomplete"])[0]) >= 60
 
 
@@ -179,7 +193,7 @@ def test_a_denied_backup_needs_a_super_user(server: Server) -> None:
     server.run("users", "create", "archivist")
     url = (server.directory / "admin.properties").read_text().rpartition("odradek.url=")[2].strip()
     assert cli.run_unchecked("backup", "create", "b.tar", "--command-config", "archivist.properties", "--url", url).code
-    checks = json.loads(server.run("status", "--json").out)["checks"]
+    checks = read_report(server)["checks"]
     assert ["super user" in each["nextStep"] for each in checks if "archivist was denied ALL" in each["detail"]] == [
         True
     ]
@@ -196,7 +210,7 @@ def test_advice_and_disk_line_fit_the_broker(tmp_path: Path, request: pytest.Fix
     (tmp_path / "b").touch()
     broker.start()
     url = f"http://127.0.0.1:{broker.http_port}"
-    report = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)
+    report = read_status("--url", url, bootstrap=broker.bootstrap)
     checks = {each["name"]: each for each in report["checks"]}
     assert "PURE=1" in checks["compiled"]["nextStep"]
     assert checks["disk"]["level"] == "error" and checks["disk"]["detail"].count(" free") == 1
@@ -208,7 +222,7 @@ def test_a_directory_in_memory_is_not_durable(broker_factory: BrokerFactory, key
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         broker = broker_factory({key: directory})
         url = f"http://127.0.0.1:{broker.http_port}"
-        report = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)
+        report = read_status("--url", url, bootstrap=broker.bootstrap)
         broker.stop()
     [check] = [each for each in report["checks"] if each["name"] == "durable"]
     assert check["level"] == "warning" and directory in check["detail"]
@@ -233,7 +247,7 @@ def test_other_files_that_fill_the_disk_get_one_forecast(broker_factory: BrokerF
         time.sleep(CACHE_NS / 1e9)
         read_free_mib()  # takes a sample, because the diagnosis has expired
     url = f"http://127.0.0.1:{broker.http_port}"
-    checks = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)["checks"]
+    checks = read_status("--url", url, bootstrap=broker.bootstrap)["checks"]
     [disk] = [
         each
         for each in checks

@@ -1,12 +1,12 @@
 """Helpers for storage tests that stop a broker, modify its files and restart it."""
 
-import json
 import shlex
 import time
 from collections.abc import Mapping
 from pathlib import Path
 
 from tests.support.brokers.process import BrokerProcess
+from tests.support.checkers.verdict import read_status
 from tests.support.clients import cli
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
@@ -79,9 +79,7 @@ def accept_loss(broker: BrokerProcess, topic: str) -> str:
 
     def find_problem() -> dict[str, str] | None:
         url = f"http://{broker.host}:{broker.http_port}"
-        checks = json.loads(cli.run_unchecked("status", "--json", "--url", url, bootstrap=broker.bootstrap).out)[
-            "checks"
-        ]
+        checks = read_status("--url", url, bootstrap=broker.bootstrap)["checks"]
         return next((check for check in checks if f" --topic={topic} " in check["nextStep"]), None)
 
     problem = eventually(find_problem, what=f"the lost offsets of {topic}")

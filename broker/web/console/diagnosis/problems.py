@@ -390,6 +390,13 @@ class Problem(Enum):
         "Fix that. The broker recovers by itself.",
         "The broker cannot commit records, for the reason in the message.",
     )
+    DATABASE_FULL = ProblemType(
+        _ERROR,
+        "WritesFailing",
+        "Raise odradek.cluster.postgres.max.bytes with `odradek configs alter`, or free space in the largest topics. "
+        "The brokers resume by themselves.",
+        "The stored records have reached the cluster's size limit.",
+    )
     PARTITIONS_UNAVAILABLE = ProblemType(
         _ERROR,
         "PartitionsUnavailable",
@@ -458,7 +465,7 @@ class Finding(NamedTuple):
         transactional_id: Shown, like `command`, only to users who may describe it.
         command: A shell command that carries out the next step.
         record: The partition and offset of a record of `topic` that is worth inspecting.
-        label: The label of the series in which a trend was found.
+        log_dir: The directory that a problem of a disk concerns.
     """
 
     problem: Problem
@@ -471,7 +478,7 @@ class Finding(NamedTuple):
     transactional_id: str | None = None
     command: str = ""
     record: tuple[int, int] | None = None
-    label: str = ""
+    log_dir: str = ""
     client_reason: str = ""
     offers_skip: bool = False
 
@@ -500,6 +507,7 @@ class Finding(NamedTuple):
             client_reason=self.client_reason if visibility is Visibility.EVERYTHING else "",
             offers_skip=self.offers_skip,
             next_step=next_step or problem_type.next_step,
+            log_dir=self.log_dir,
             topic=self.topic,
             group_id=self.group_id,
             transactional_id=self.transactional_id if shows_id else None,

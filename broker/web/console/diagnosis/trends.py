@@ -177,7 +177,8 @@ def check_trends(samples: Sequence[HealthSample]) -> Iterator[Finding]:
             if all(rule.condition(Window(samples[:end], rule.series, label)) for end in range(len(samples), start, -1)):
                 topic = label if rule.visibility is Visibility.RESOURCES else None
                 message = rule.message.format(label=label, value=value)
-                yield Finding(rule.problem, message, rule.visibility, topic, label=label)
+                log_dir = label if rule.problem in (Problem.DISK_FILLS_SOON, Problem.SLOW_DISK) else ""
+                yield Finding(rule.problem, message, rule.visibility, topic, log_dir=log_dir)
 
 
 def _find_index(samples: Sequence[HealthSample], time_ms: int) -> int | None:

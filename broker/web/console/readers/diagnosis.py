@@ -127,7 +127,7 @@ async def _find_problems(components: MonitoredComponents) -> list[Finding]:
 async def _check_trends(components: MonitoredComponents, samples: list[HealthSample]) -> list[Finding]:
     """A warning of a filling disk is dropped unless the forecast confirms it, so that the two always agree."""
     trends = list(check_trends(samples))
-    growing = {each.label: each for each in trends if each.problem is Problem.DISK_FILLS_SOON}
+    growing = {each.log_dir: each for each in trends if each.problem is Problem.DISK_FILLS_SOON}
     for path, forecast in (await read_forecasts(components)).items() if growing else ():
         finding, full_in_ms = growing.pop(path, None), forecast.full_in_ms
         if finding is not None and full_in_ms is not None and full_in_ms < DISK_HORIZON_MS:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from weakref import WeakKeyDictionary
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import Pool
@@ -26,6 +28,19 @@ from odradek.storage.segment.retention_limits import get_retention_limits
 
 _PURGED_TOPIC_SUFFIXES = ("__share_group_state", "-repartition")
 """The share coordinator and Kafka Streams delete the records of these topics, whose retention is unlimited."""
+TIMEOUT_S = 5.0
+_recent: WeakKeyDictionary[MonitoredComponents, tuple[int, asyncio.Task[dict[str, DiskForecast]]]] = WeakKeyDictionary()
+
+
+async def read_recent_forecasts(components: MonitoredComponents, max_age_s: float) -> dict[str, DiskForecast]:
+    """Like `read_forecasts` for `components`, but reuse a result up to `max_age_s`, and return none after TIMEOUT_S."""
+    now_ns = components.clock.monotonic_ns()
+    started_ns, task = _recent.get(components, (0, None))
+    if task is None or (task.done() and now_ns - started_ns >= max_age_s * 1e9):
+        task = components.console_tasks.spawn("forecast", read_forecasts(components))
+        _recent[components] = now_ns, task
+    await asyncio.wait([task], timeout=TIMEOUT_S)
+    return task.result() if task.done() and not task.cancelled() else {}
 
 
 async def read_forecasts(components: MonitoredComponents) -> dict[str, DiskForecast]:
@@ -36,7 +51,7 @@ async def read_forecasts(components: MonitoredComponents) -> dict[str, DiskForec
         record_counts[log.tp.topic] += end_offset
     min_retention_ms = components.get_config_resolver().get("odradek.log.dir.min.retention.ms")
     samples, forecasts = [*components.health_history.samples, components.health_history.latest], {}
-    filling_paths = {each.label for each in check_trends(samples) if each.problem is Problem.DISK_FILLS_SOON}
+    filling_paths = {each.log_dir for each in check_trends(samples) if each.problem is Problem.DISK_FILLS_SOON}
     for log_dir, space in components.log_dir_monitor.disk_space.items():
         disk, trends = log_dir.disk, []
         async for log, end_offset in sliced(logs):

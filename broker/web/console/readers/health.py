@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 from odradek import _compiled
@@ -13,17 +14,11 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.coordinators import Coordinators
 from odradek.broker.monitoring.damage import find_damaged_partitions, find_lost_offsets
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
+from odradek.broker.web.console.diagnosis.causes import group_by_cause
 from odradek.broker.web.console.diagnosis.disks import BUDGET_EXHAUSTED, describe_disk_usage
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, get_visibility
 from odradek.broker.web.console.formatting import format_duration, format_partitions, format_time_until, pluralize
-from odradek.broker.web.console.model import (
-    BrokerHealth,
-    BrokerInfo,
-    BrokerSummary,
-    HealthIssue,
-    HealthLevel,
-    Visibility,
-)
+from odradek.broker.web.console.model import BrokerHealth, BrokerInfo, BrokerSummary, HealthIssue, Visibility
 from odradek.broker.web.console.readers.security import check_access
 from odradek.broker.web.server import HttpUser
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
@@ -39,11 +34,10 @@ DAY_MS = 86_400_000
 CERTIFICATE_WARNING_MS = 14 * DAY_MS
 FENCING_WARNING_SECONDS = 16 * 60
 STALL_WARNING_SECONDS = 3_600
+DAMAGED_LOG = Explanation("Part of the log is corrupt or missing, so clients can neither produce nor consume.")
 
 DIAGNOSED_ISSUES: ContextVar[tuple[HttpUser, Sequence[HealthIssue]]] = ContextVar("diagnosed_issues")
 """The user of the current request, and the result of the checks that must be awaited (`cluster_health`)."""
-
-_RANKS = {problem.name.lower(): rank for rank, problem in enumerate(Problem)}
 
 
 def read_broker_summary(components: MonitoredComponents, user: HttpUser) -> BrokerSummary:
@@ -77,12 +71,10 @@ def read_broker_summary(components: MonitoredComponents, user: HttpUser) -> Brok
     diagnosed_user, diagnosed = DIAGNOSED_ISSUES.get((user, ()))
     if diagnosed_user is user:
         issues += diagnosed
-    issues.sort(
-        key=lambda issue: (issue.level is not HealthLevel.ERROR, _RANKS.get(issue.kind, len(_RANKS)), not issue.cause)
-    )
+    problems, effects = group_by_cause(issues, info.node_id)
     return BrokerSummary(
         info=info,
-        health=BrokerHealth(phase=components.lifecycle.current_phase, issues=tuple(issues)),
+        health=BrokerHealth(components.lifecycle.current_phase, tuple(problems), tuple(effects)),
         principal=None if user.principal == ANONYMOUS_PRINCIPAL else user.principal,
         visibility=visibility,
     )
@@ -109,13 +101,11 @@ def check_broker(components: MonitoredComponents) -> Iterator[Finding]:
 
 def check_members(components: MonitoredComponents, silent_ids: Sequence[int]) -> Iterator[Finding]:
     """Report once each other broker of the cluster in `components` that is fenced or is one of `silent_ids`."""
-    coordinators, samples = components.get_coordinators(), components.health_history.samples
+    coordinators = components.get_coordinators()
     for node_id, broker in sorted(coordinators.image.brokers.items()) if coordinators else ():
         if broker.fenced and components.is_clustered and node_id != components.config.node_id:
             explanation = Explanation(evidence="The cluster has fenced it, and it had not announced a shutdown.")
             if broker.in_controlled_shutdown:
-                if samples and all(sample.get("fenced_brokers", str(node_id)) for sample in samples):
-                    continue  # probably removed on purpose
                 explanation = Explanation("It was shut down.", "It announced a controlled shutdown before it left.")
             message = f"Broker {node_id} has left the cluster"
             yield Finding(Problem.CLUSTER_SHRANK, message, Visibility.CLUSTER, explanation=explanation)
@@ -128,26 +118,27 @@ def _check_log_dirs(components: MonitoredComponents) -> Iterator[Finding]:
     for log_dir in components.log_manager.dirs:
         space = disk_space_by_dir.get(log_dir)
         free_ratio = 1 if space is None else space.usable_bytes / max(space.total_bytes, 1)
+        report = partial(Finding, visibility=Visibility.CLUSTER, log_dir=log_dir.path)
         explanation = Explanation()
         if space is not None and free_ratio < LOW_DISK_SPACE_RATIO and not log_dir.disk.is_stalled:
             explanation = _explain_low_space(components, log_dir.path, space)
         if log_dir.failure is not None:
             message = f"Log directory {log_dir.path} is offline"
-            yield Finding(Problem.LOG_DIR_OFFLINE, message, Visibility.CLUSTER, detail=str(log_dir.failure))
+            yield report(Problem.LOG_DIR_OFFLINE, message, detail=str(log_dir.failure))
         elif log_dir.disk.is_stalled or log_dir.disk.is_full:
             problem = Problem.DISK_STALLED if log_dir.disk.is_stalled else Problem.DISK_FULL
             message = f"{log_dir.disk.unavailable_error()} Produce requests are rejected."
-            yield Finding(problem, message, Visibility.CLUSTER, explanation=explanation)
+            yield report(problem, message, explanation=explanation)
         elif log_dir.disk.is_out_of_space:
             message = f"The disk budget of log directory {log_dir.path} is exhausted. Produce requests are rejected."
-            yield Finding(Problem.DISK_FULL, message, Visibility.CLUSTER, explanation=BUDGET_EXHAUSTED)
+            yield report(Problem.DISK_FULL, message, explanation=BUDGET_EXHAUSTED)
         elif log_dir.disk.is_overdue:
             message = f"Log directory {log_dir.path} is slow or not responding"
             explanation = Explanation(evidence="An I/O call has exceeded odradek.log.dir.stall.timeout.ms.")
-            yield Finding(Problem.DISK_STALLED, message, Visibility.CLUSTER, explanation=explanation)
+            yield report(Problem.DISK_STALLED, message, explanation=explanation)
         elif free_ratio < (LOW_DISK_SPACE_RATIO if log_dir.disk.budget is None else LOW_BUDGETED_SPACE_RATIO):
             message = f"Log directory {log_dir.path} has {free_ratio:.0%} free space"
-            yield Finding(Problem.LOW_DISK, message, Visibility.CLUSTER, explanation=explanation)
+            yield report(Problem.LOW_DISK, message, explanation=explanation)
         yield from _check_past_stalls(log_dir.disk)
 
 
@@ -159,7 +150,7 @@ def _check_past_stalls(disk: Disk) -> Iterator[Finding]:
             f"{max(stall.duration_s for stall in stalls):.1f} s. The last stall ended "
             f"{format_duration(now_s - stalls[-1].end_s)} ago"
         )
-        yield Finding(Problem.SLOW_DISK, message, Visibility.CLUSTER)
+        yield Finding(Problem.SLOW_DISK, message, Visibility.CLUSTER, log_dir=disk.path)
 
 
 def _explain_low_space(components: MonitoredComponents, path: str, space: DiskSpace) -> Explanation:
@@ -200,9 +191,12 @@ def _check_partitions(components: MonitoredComponents) -> Iterator[Finding]:
         reasons = {tp: reason.message for tp, reason in components.cluster.host.find_offline().items()}
         yield from _by_topic(Problem.PARTITIONS_UNAVAILABLE, "{} cannot be served", reasons)
         offline = {tp: damage for tp, damage in offline.items() if tp not in reasons}
-    for is_damaged, template in ((False, "{} cannot be served"), (True, "The log of {} is damaged and offline")):
-        details = {tp: damage for tp, damage in offline.items() if bool(damage) == is_damaged}
-        yield from _by_topic(Problem.PARTITIONS_OFFLINE, template, details)
+    yield from _by_topic(
+        Problem.PARTITIONS_OFFLINE, "{} cannot be served", {tp: "" for tp in offline if not offline[tp]}
+    )
+    details = {tp: damage for tp, damage in offline.items() if damage}
+    for finding in _by_topic(Problem.PARTITIONS_OFFLINE, "The log of {} is damaged and offline", details):
+        yield finding._replace(explanation=DAMAGED_LOG)
     yield from _by_topic(Problem.PARTITION_DAMAGED, "The log of {} is damaged", damaged)
     stalled = {partition.tp: "" for partition in components.delivery_scheduler.stalled_partitions}
     yield from _by_topic(Problem.DELIVERY_STUCK, "Scheduled delivery is stalled on {}: its log cannot be read", stalled)

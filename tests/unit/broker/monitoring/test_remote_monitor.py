@@ -102,7 +102,7 @@ async def test_the_console_shows_remote_state_according_to_acls(tmp_path: Path) 
     for principal, acls, issue_count, total in (
         ("User:ann", [own], 0, 111),
         ("User:ann", [own, cluster], 2, 111),
-        ("User:admin", [], 5, 333),
+        ("User:admin", [], 4, 333),
     ):
         user = security.create_user(*acls, principal=principal)
         assert len(read_broker_summary(status.context, user).health.issues) == issue_count

@@ -15,9 +15,11 @@ from odradek.broker.background.disk_budget import EarlyDeletion
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.monitoring.health_sampling import sample_health
+from odradek.broker.runtime.request_errors import RequestError
 from odradek.broker.runtime.state_budget import StateKind, StateSource
 from odradek.broker.security.acl import (
     CLUSTER_DESCRIBE,
+    CLUSTER_DESCRIBE_CONFIGS,
     CLUSTER_RESOURCE_NAME,
     GROUP_DESCRIBE,
     TOPIC_DESCRIBE,
@@ -27,6 +29,7 @@ from odradek.broker.security.acl import (
 )
 from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
 from odradek.config.views import LogConfig
+from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.errors import StorageFailure
@@ -143,6 +146,30 @@ async def test_early_deletions_and_forecast_omit_hidden_names(harness: StatusHar
         assert (harness.host.logs.dirs[0].path in text) == (CLUSTER in acls)
     text = await get(harness, HttpUser(), "/disks")
     assert text.count("/topics/secret") == text.count("/groups/secret") == 2
+
+
+async def test_a_filling_disk_names_only_visible_topics_and_users(
+    harness: StatusHarness, security: FakeSecurity
+) -> None:
+    add_secret_resources(harness, security)
+    for topic in ("own", "secret"):
+        harness.host.manager.find((topic, 0)).append(build_batch([(None, b"x")], timestamp=NOW_MS))
+        error = RequestError(0, ErrorCode.KAFKA_STORAGE_ERROR, topic, "", "app", "10.0.0.2", f"User:{topic}-app")
+        harness.context.request_errors.add(error)
+    harness.spaces.update(dict.fromkeys(harness.host.logs.dirs, DiskSpace(1000, 30)))
+    for user, is_restricted in ((security.create_user(*OWN_RESOURCES, CLUSTER), True), (HttpUser(), False)):
+        status = json.loads(await get(harness, user, "/status.json"))
+        text = " ".join(each["message"] for each in status["broker"]["health"]["issues"] if each["kind"] == "low_disk")
+        assert "own (" in text and (status["verdict"] is None) == is_restricted
+        assert [word in text for word in ("secret (", "User:secret-app", "User:own-app")] == [not is_restricted] * 3
+
+
+async def test_checks_of_the_config_need_access_to_it(harness: StatusHarness, security: FakeSecurity) -> None:
+    for acls in ((), (create_acl(CLUSTER_DESCRIBE_CONFIGS, CLUSTER_RESOURCE_NAME),)):
+        user = security.create_user(*WILDCARDS, CLUSTER, *acls)
+        checks = json.loads(await get(harness, user, "/status.json"))["verdict"]["checks"]
+        unknown = [each["name"] for each in checks if each["detail"].startswith("Unknown")]
+        assert unknown == ([] if acls else ["durable", "secured"])
 
 
 async def test_broker_details_need_describe_on_the_cluster(

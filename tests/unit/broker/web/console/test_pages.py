@@ -84,9 +84,9 @@ async def get_page(harness: StatusHarness, path: str, query: str = "") -> Parsed
 
 async def test_empty_broker_shows_placeholders(harness: StatusHarness) -> None:
     document = await get_page(harness, "/")
-    for text in ("Running", "No problems detected.", "no samples yet", "No topics yet.", "No groups yet."):
+    for text in ("Verdict: ", "No backup has been taken.", "no samples yet", "No topics yet.", "No groups yet."):
         assert text in document.text
-    assert "Running · node 1 · Odradek" in document.text
+    assert "Running with warnings · node 1 · Odradek" in document.text
     document = await get_page(harness, "/broker")
     assert "None since startup." in document.text
     assert "Active log directory moves" not in document.text

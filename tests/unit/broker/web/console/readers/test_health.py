@@ -59,10 +59,10 @@ def test_offline_log_dir_is_listed_before_warnings(harness: StatusHarness) -> No
     harness.host.manager.handle_log_dir_failure(second_dir, StorageFailure("no such device", second_dir.path))
     assert read_issues(harness) == [
         (HealthLevel.ERROR, f"Log directory {second_dir.path} is offline: no such device"),
-        (HealthLevel.ERROR, "u-0 cannot be served."),
         (HealthLevel.WARNING, f"Log directory {first_dir.path} has 3% free space."),
     ]
-    assert read_broker_summary(harness.context, HttpUser()).health.level is HealthLevel.ERROR
+    health = read_broker_summary(harness.context, HttpUser()).health
+    assert health.level is HealthLevel.ERROR and health.issues[0].effects == ("u-0 cannot be served.",)
 
 
 def test_issue_of_an_unknown_kind_is_listed_last(harness: StatusHarness) -> None:
