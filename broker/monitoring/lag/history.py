@@ -77,6 +77,11 @@ class Stall:
         """The time of the first sample."""
         return self._times_ms[0]
 
+    @property
+    def grown_ms(self) -> int | None:
+        """The time of the last sample in which the end offset had grown, if it has."""
+        return self._times_ms[-1] if len(self._times_ms) > 1 else None
+
     def add_sample(self, end_offset: int, now_ms: int) -> None:
         """Record the partition's current end offset."""
         times_ms, end_offsets = self._times_ms, self.end_offsets

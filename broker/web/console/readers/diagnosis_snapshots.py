@@ -25,6 +25,7 @@ from odradek.broker.web.console.diagnosis.groups import (
     BEHIND_SECONDS,
     MIN_OBSERVED_MS,
     RETIRED_MS,
+    STALLED_MS,
     Consumption,
     PartitionLag,
 )
@@ -146,7 +147,7 @@ class ConsumptionReader:
                 continue
             owners: dict[tuple[str, int], int] | None = None
             for topic, series in history.topics(group_id).items():
-                if not series.stalled:
+                if not series.stalled or self._is_changelog(topic, series, shard.offsets.get_group_offsets(group_id)):
                     continue
                 commits = dict(shard.offsets.get_group_offsets(group_id).get(topic, {}))
                 partitions = share_lags.get((group_id, topic)) or await self._read_partitions(
@@ -209,6 +210,22 @@ class ConsumptionReader:
             events=self._coordinators.groups.group_stats.rebalance_log.get(group_id),
             errors=[*self._errors.get((group_id, ""), ()), *self._errors.get((group_id, topic), ())],
         )
+
+    def _is_changelog(
+        self, topic: str, series: TopicLagHistory, offsets: Mapping[str, Mapping[int, CommittedOffset]]
+    ) -> bool:
+        """Return whether a group reads a topic only to restore its state, as Quix Streams and Faust do.
+
+        Such a topic is compacted, and the group commits only its other `offsets`. It grows only while the group makes
+        progress. If it grows later, its records come from another application, and the group has not processed them.
+        """
+        if offsets.get(topic) or not any(offsets.values()):
+            return False
+        overrides = self._coordinators.image.topic_config(topic)
+        if "compact" not in self._components.get_config_resolver().topic_value("cleanup.policy", overrides):
+            return False
+        commit_ms = max(each.commit_timestamp_ms for commits in offsets.values() for each in commits.values())
+        return all((stall.grown_ms or 0) < commit_ms + STALLED_MS for stall in series.stalled.values())
 
     def _is_expected_to_consume(self, consumption: Consumption, commits: Mapping[int, CommittedOffset]) -> bool:
         """Return False for a retired group, and for a copy of a group whose members are at the source of a mirror."""

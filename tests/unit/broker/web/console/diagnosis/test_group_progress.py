@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.runtime.rebalance_log import GroupEvent
 from odradek.broker.coordinator.runtime.timers import TimerQueue
+from odradek.broker.metadata.image import TOPIC_RESOURCE
 from odradek.broker.monitoring.lag import monitor
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.diagnosis.groups import check_rebalances
@@ -147,6 +149,33 @@ async def test_consumer_that_starts_at_the_end_must_commit_only_new_records(
         assert await app.run(40, live=[0]) == []
         app.catch_up([0])
     assert [issue.kind for issue in await app.run(400, live=[1])] == expected
+
+
+@pytest.mark.parametrize(
+    ("policy", "commits", "grows_later", "is_stalled"),
+    [
+        ("compact", True, False, False),
+        ("compact,delete", True, False, False),
+        ("compact", True, True, True),
+        ("compact", False, False, True),
+        ("delete", True, False, True),
+    ],
+)
+async def test_changelog_needs_no_commit_unless_the_group_is_stuck(
+    tmp_path: Path, policy: str, commits: bool, grows_later: bool, is_stalled: bool
+) -> None:
+    """Quix Streams subscribes to its changelog, here t, but commits only the offsets of its source."""
+    app = Application(tmp_path, ALL)
+    host = app.harness.host
+    host.create("source")
+    host.current_image = replace(host.image(), configs={(TOPIC_RESOURCE, "t"): {"cleanup.policy": policy}})
+    for _ in range(7):
+        issues = await app.run(60)
+        if commits:
+            app.harness.groups.committed["g"]["source"] = {0: CommittedOffset(0, -1, "", host.clock.now_ms())}
+    assert bool(issues) == (is_stalled and not grows_later)
+    issues = await app.run(480, live=ALL if grows_later else ())
+    assert [(each.kind, each.topic) for each in issues] == [("group_stalled", "t")] * is_stalled
 
 
 @pytest.mark.parametrize("seconds_before_start", [0, 20])
