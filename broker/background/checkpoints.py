@@ -3,7 +3,8 @@
 Data is always flushed before the recovery point that covers it is written. Otherwise recovery after a power failure
 would skip data that never reached the disk.
 
-This module also schedules the purge, which unlinks deleted logs and segments once file.delete.delay.ms has expired.
+This module also schedules the purge, which unlinks deleted logs and segments once file.delete.delay.ms has expired,
+or as soon as their disk is full.
 """
 
 from __future__ import annotations
@@ -183,15 +184,25 @@ class CheckpointScheduler:
 
     async def purge_now(self, log_dir: LogDir) -> None:
         """Unlink a directory's deleted logs and segments before their delay. May raise a transient StorageFailure."""
+        self._expedite(log_dir)
+        await self.purge.run_in(log_dir)
+
+    def _expedite(self, log_dir: LogDir) -> None:
         self._logs.deleted_logs.expedite(log_dir)
         self._logs.file_deletion_queue.expedite(log_dir.path)
-        await self.purge.run_in(log_dir)
+
+    @property
+    def has_full_disk(self) -> bool:
+        """Whether an online log directory rejects producers for lack of free space."""
+        return any(log_dir.disk.is_full for log_dir in self._logs.online_dirs())
 
     async def _purge(self, log_dir: LogDir) -> None:
         """Fsync the renames of deleted logs, then unlink the deleted logs and segments whose delay has expired.
 
         The purges of a directory never run concurrently.
         """
+        if log_dir.disk.is_full:
+            self._expedite(log_dir)
         due_ms = self._logs.deleted_logs.next_purge_ms()
         now_ms = monotonic_ms(self._clock)
         if due_ms is not None and due_ms <= now_ms:

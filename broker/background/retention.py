@@ -27,6 +27,8 @@ from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
 
+FULL_DISK_CHECK_INTERVAL_MS = 2_000
+
 
 def _never_cleaning(tp: TopicPartition) -> bool:
     return False
@@ -81,6 +83,19 @@ class RetentionManager:
             self.run_once,
             initial_delay_ms=config.initial_task_delay_ms,
         )
+        scheduler.schedule_periodic(
+            "retention-on-full-disks",
+            FULL_DISK_CHECK_INTERVAL_MS,
+            self._free_full_disks,
+            initial_delay_ms=config.initial_task_delay_ms,
+        )
+
+    async def _free_full_disks(self) -> None:
+        """Apply deletions of records and new retention settings early, because producers are waiting for the space."""
+        if self._checkpoints.has_full_disk:
+            async for partition in sliced(iter_snapshot(self._partitions)):
+                if partition.log.disk.is_full:
+                    await self.delete_old_segments(partition, lambda log: log.delete_old_segments(self.check_time_ms()))
 
     async def run_once(self) -> None:
         """Apply retention to every log, then unlink the files whose deletion delay has expired."""

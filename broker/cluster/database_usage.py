@@ -17,11 +17,14 @@ logger: Final = logging.getLogger(__name__)
 
 MAX_BYTES_KEY: Final = "odradek.cluster.postgres.max.bytes"
 MEASUREMENT_INTERVAL_S: Final = 5.0
+AT_LIMIT_INTERVAL_S: Final = 1.0
 SAMPLE_INTERVAL_S: Final = 60.0
 MAX_SAMPLES: Final = 24 * 60
 
 _SIZES: Final = """
-    SELECT (SELECT coalesce(sum(size), 0) FROM odradek.stored_objects)::bigint,
+    SELECT (SELECT coalesce(sum(size), 0) FROM odradek.stored_objects s
+            WHERE NOT EXISTS (SELECT FROM odradek.objects o WHERE o.key = s.key AND unreferenced_at IS NOT NULL)
+        )::bigint,
         (SELECT sum(pg_total_relation_size(oid)) FROM pg_class
          WHERE relnamespace = 'odradek'::regnamespace AND relkind = 'r')::bigint
 """
@@ -37,7 +40,7 @@ class DatabaseUsage(NamedTuple):
     """One measurement.
 
     Attributes:
-        stored_bytes: The size of all objects. It excludes the WAL, and falls as soon as objects are deleted.
+        stored_bytes: The size of the objects. It excludes the WAL, and the garbage that awaits its deletion.
         table_bytes: The size of the files of all tables, including the space that PostgreSQL will reuse.
         max_bytes: The limit of `stored_bytes`, or None.
         growth_bytes: The change of `stored_bytes` during the last `growth_seconds`, which are at most a day.
@@ -63,6 +66,7 @@ class DatabaseUsageMonitor:
     Attributes:
         latest: None before the first measurement, and in a cluster with another store.
         limit_error: Why producers must be rejected, or None.
+        is_at_limit: Is set while there is a `limit_error`.
     """
 
     def __init__(self, connection: DatabaseConnection, get_max_bytes: Callable[[], int]) -> None:
@@ -71,11 +75,12 @@ class DatabaseUsageMonitor:
         self._samples: deque[tuple[float, int]] = deque(maxlen=MAX_SAMPLES)
         self.latest: DatabaseUsage | None = None
         self.limit_error: str | None = None
+        self.is_at_limit = asyncio.Event()
 
     async def run(self) -> None:
         """Repeat `measure` until cancelled."""
         while True:
-            await asyncio.sleep(MEASUREMENT_INTERVAL_S)
+            await asyncio.sleep(AT_LIMIT_INTERVAL_S if self.limit_error else MEASUREMENT_INTERVAL_S)
             await self.measure()
 
     async def measure(self) -> None:
@@ -101,6 +106,8 @@ class DatabaseUsageMonitor:
             if self.limit_error is None:
                 logger.warning("size limit reached, rejecting producers bytes=%d limit=%d", stored_bytes, max_bytes)
             self.limit_error = f"The database has reached {MAX_BYTES_KEY}; reduce retention, or raise that limit."
+            self.is_at_limit.set()
         elif self.limit_error is not None:
             self.limit_error = None
+            self.is_at_limit.clear()
             logger.info("below the size limit, accepting producers bytes=%d limit=%d", stored_bytes, max_bytes)

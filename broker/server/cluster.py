@@ -365,7 +365,9 @@ class ClusterMode:
         if self._cluster.is_store_claimed:  # otherwise startup has probed it
             self.context.tasks.spawn("store probe", self.context.store.probe(self.context.writer.node_id))
         get = self._runtime.static_resolver.get
-        self.store_maintenance.start(get("log.retention.check.interval.ms"), get("log.initial.task.delay.ms"))
+        self.store_maintenance.start(
+            get("log.retention.check.interval.ms"), get("log.initial.task.delay.ms"), self.database_usage.is_at_limit
+        )
 
     async def stop_background(self) -> None:
         """End the writer, now that the last request has completed."""

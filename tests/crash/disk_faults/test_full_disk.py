@@ -6,10 +6,11 @@ import pytest
 
 from tests.crash.disk_faults.harness import HIGH_WATERMARKS, RECOVERY_POINTS, TOPIC, DiskFaultHarness
 from tests.support.brokers import log_dirs
-from tests.support.clients.admin import set_configs
+from tests.support.clients.admin import delete_records, set_configs
 from tests.support.clients.raw_client import eventually
 from tests.support.faults.mounts import MIB
 from tests.support.formats import batches
+from tests.support.runner.sweeps import sized
 
 NO_RESERVE = {"odradek.log.dir.min.free.bytes": "0"}
 
@@ -89,9 +90,26 @@ def test_compaction_on_full_disk_is_retried_and_keeps_directory_online(harness: 
     assert (harness.client.close(), harness.broker.stop()) == (None, 0)
 
 
+@pytest.mark.parametrize("deletion", sized(["records"], full=["records", "topic", "retention"]))
+def test_deletion_frees_a_full_disk_without_the_usual_delays(harness: DiskFaultHarness, deletion: str) -> None:
+    producers = harness.start_filled({"log.initial.task.delay.ms": "0"}, retention_ms="-1")
+    log_dirs.create_in(harness.client, "large", harness.bad)
+    for _ in range(8):
+        harness.client.append("large", batches.from_values(bytes(1_000_000)))
+    harness.disk.fill()
+    harness.assert_bad_dir_full(producers)
+    if deletion == "topic":
+        harness.client.delete_topic("large")
+    elif deletion == "records":
+        assert delete_records(harness.client, "large", -1).error_code == 0
+    else:
+        set_configs(harness.client, "large", retention_ms="1")
+    harness.assert_recovers()
+
+
 @pytest.mark.parametrize("is_clean", [False, True])
 def test_broker_starts_on_full_disk_and_deleting_topic_frees_it(harness: DiskFaultHarness, is_clean: bool) -> None:
-    producers = harness.start_filled({"metadata.log.dir": str(harness.bad), "log.segment.delete.delay.ms": "0"})
+    producers = harness.start_filled({"metadata.log.dir": str(harness.bad)})
     log_dirs.create_in(harness.client, "large", harness.bad)
     for _ in range(8):
         harness.client.append("large", batches.from_values(bytes(1_000_000)))

@@ -36,6 +36,7 @@ from tests.support.clients.raw_client import eventually
 from tests.support.clients.transactional_producer import wait_for_markers
 from tests.support.clients.transactions import read_committed
 from tests.support.formats import batches
+from tests.support.runner.sweeps import sized
 from tests.support.services.postgres import Postgres
 
 MAX_BYTES = "odradek.cluster.postgres.max.bytes"
@@ -165,6 +166,32 @@ def test_the_size_limit_rejects_only_producers(cluster_factory: ClusterFactory) 
         small.flush()
     small.check(cluster.bootstrap)
     assert read_line(cluster[1], "database")[0] == "ok" and MAX_BYTES not in read_line(cluster[1], "problem")[1]
+
+
+def test_a_deletion_ends_the_size_limit_without_the_usual_delays(cluster_factory: ClusterFactory) -> None:
+    delays = ("odradek.cluster.maintenance.interval.ms", "odradek.cluster.object.deletion.delay.ms")
+    cluster = cluster_factory(PROPERTIES | dict.fromkeys(delays, "3600000") | {MAX_BYTES: str(3 * MIB)}, size=2)
+    cluster.create_topic("probe", 2)
+    with cluster.connect_routing() as client:
+
+        def wait_for_producers(error_code: int) -> None:
+            def produce() -> list[int]:
+                return [client.produce("probe", batches.from_values("v"), index).error_code for index in range(2)]
+
+            eventually(lambda: produce() == [error_code] * 2, timeout_s=TIMEOUT_S, interval_s=0.2)
+
+        for topic in sized(["topic"], full=["topic", "records", "retention"]):
+            load = Load(cluster, topic)
+            load.send(64)
+            load.flush()
+            wait_for_producers(ErrorCode.NOT_ENOUGH_REPLICAS)
+            if topic == "topic":
+                client.delete_topic(topic)
+            elif topic == "records":
+                assert admin.delete_records(client, topic, -1).error_code == 0
+            else:
+                admin.set_configs(client, topic, retention_ms="1")
+            wait_for_producers(ErrorCode.NONE)
 
 
 def test_a_quiet_topic_does_not_keep_the_space_of_a_deleted_one(cluster_factory: ClusterFactory) -> None:
