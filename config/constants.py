@@ -20,6 +20,10 @@ MIRROR_TOPIC_CONFIGS = (MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG)
 """The topic configs that only the broker sets."""
 
 ANONYMOUS_PRINCIPAL = "User:ANONYMOUS"
+ADMIN_USER = "admin"
+"""The super user of an installation, whose login its backup uses."""
+BROKER_USER = "odradek-broker"
+"""The login with which the members of a generated cluster connect to each other."""
 
 MIN_DISK_BUDGET_BYTES = 32 * 1024 * 1024
 

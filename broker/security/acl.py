@@ -85,6 +85,18 @@ class Acl(NamedTuple):
     permission_type: int
 
 
+class AclFilter(NamedTuple):
+    """Selects ACLs. A resource name, principal or host of None matches any value."""
+
+    resource_type: int
+    resource_name: str | None
+    pattern_type: int
+    principal: str | None
+    host: str | None
+    operation: int
+    permission_type: int
+
+
 class Permission(NamedTuple):
     """An operation on a type of resource, which an API may require."""
 

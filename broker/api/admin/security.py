@@ -27,7 +27,6 @@ from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.controller.acls import (
     AclDeleteResult,
-    AclFilter,
     matches,
     plan_create_acls,
     plan_delete_acls,
@@ -44,7 +43,7 @@ from odradek.broker.metadata.errors import MetadataError, SecurityDisabled
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import sliced
-from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE, Acl
+from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE, Acl, AclFilter
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_user_scram_credentials import (

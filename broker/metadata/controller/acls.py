@@ -10,7 +10,7 @@ Source: AclControlManager, AclApis, AccessControlEntryFilter, ResourcePatternFil
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import acl_record
@@ -22,6 +22,7 @@ from odradek.broker.security.acl import (
     CLUSTER_RESOURCE_NAME,
     WILDCARD,
     Acl,
+    AclFilter,
     AclOperation,
     AclPermissionType,
     PatternType,
@@ -36,18 +37,6 @@ MAX_FILTER_MATCHES = 1_000_000
 
 ANY = 1
 MAX_OPERATION_CODE = max(AclOperation)
-
-
-class AclFilter(NamedTuple):
-    """Selects ACLs. A resource name, principal or host of None matches any value."""
-
-    resource_type: int
-    resource_name: str | None
-    pattern_type: int
-    principal: str | None
-    host: str | None
-    operation: int
-    permission_type: int
 
 
 class AclDeleteResult(NamedTuple):
@@ -118,18 +107,6 @@ def plan_delete_acls(image: MetadataImage, filters: Sequence[AclFilter]) -> Cont
     if len(ids_to_delete) > MAX_RECORDS_PER_OPERATION:
         raise PolicyViolation(f"Cannot remove more than {MAX_RECORDS_PER_OPERATION} acls in a single delete operation.")
     return ControllerResult([RemoveAccessControlEntryRecord(id=acl_id) for acl_id in ids_to_delete], results)
-
-
-def find_acls(image: MetadataImage, acl_filter: AclFilter) -> Iterator[Acl]:
-    """Find the ACLs that match a filter.
-
-    Args:
-        acl_filter: The filter. Unknown enum codes match nothing.
-
-    Returns:
-        An iterator over the matches.
-    """
-    return (acl for acl in image.access.acls.values() if matches(acl_filter, acl))
 
 
 def _check_filter(acl_filter: AclFilter) -> None:

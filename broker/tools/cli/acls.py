@@ -8,27 +8,38 @@ from argparse import Namespace
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import product
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from odradek.broker.admin.acls import (
+    ANY_RESOURCE,
+    CLUSTER,
+    AclPlan,
+    ResourcePattern,
+    apply_acl_plan,
+    describe_acls,
+    plan_acl_change,
+    plan_acl_removal,
+)
+from odradek.broker.admin.client import BlockingAdminClient, run_blocking
+from odradek.broker.admin.credentials import describe_accounts
+from odradek.broker.admin.operator import Operator
+from odradek.broker.admin.rights import ROLE_OPERATIONS
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.errors import ClientError, raise_for_error
-from odradek.broker.client.requests import build_describe_acls
+from odradek.broker.client.errors import ClientError
 from odradek.broker.security.acl import (
-    CLUSTER_RESOURCE_NAME,
     PATTERN_HINT,
     VALID_OPERATIONS,
     WILDCARD,
     WILDCARD_PRINCIPAL,
+    Acl,
     AclOperation,
     AclPermissionType,
     PatternType,
     ResourceType,
     find_denial_mistake,
-    find_pattern_mistake,
     parse_pattern,
 )
 from odradek.broker.tools.cli.client_options import add_connection_options, add_controller_option, open_client
-from odradek.broker.tools.cli.config_quotas import describe_credentials
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import (
     CommandParser,
@@ -39,9 +50,6 @@ from odradek.broker.tools.cli.options import (
 )
 from odradek.broker.tools.cli.output import print_json, print_warning, to_printable
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
-from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages.create_acls import AclCreation, CreateAclsRequest
-from odradek.protocol.messages.delete_acls import DeleteAclsFilter, DeleteAclsRequest
 
 RESOURCE_OPTIONS = {
     "topic": ResourceType.TOPIC,
@@ -55,53 +63,20 @@ ALLOWED_ACTIONS = {"principal": ("list",), **dict.fromkeys(ENTRY_OPTIONS, ("add"
 OPERATIONS = {
     operation.name.title().replace("_", ""): operation for operation in AclOperation if operation != AclOperation.ANY
 }
-ROLE_OPERATIONS = {
-    ("producer", ResourceType.TOPIC): (AclOperation.WRITE, AclOperation.DESCRIBE, AclOperation.CREATE),
-    ("producer", ResourceType.TRANSACTIONAL_ID): (AclOperation.WRITE, AclOperation.DESCRIBE),
-    ("idempotent", ResourceType.CLUSTER): (AclOperation.IDEMPOTENT_WRITE,),
-    ("consumer", ResourceType.TOPIC): (AclOperation.READ, AclOperation.DESCRIBE),
-    ("consumer", ResourceType.GROUP): (AclOperation.READ,),
-}
-"""The operations that each convenience option stands for, by resource type."""
-
-
-class ResourcePattern(NamedTuple):
-    """The resources that an ACL applies to, or a filter on them. In a filter, a name of None matches every name."""
-
-    resource_type: ResourceType
-    name: str | None
-    pattern_type: PatternType
-
-    def __str__(self) -> str:
-        return (
-            f"ResourcePattern(resourceType={self.resource_type.name}, name={self.name}, "
-            f"patternType={self.pattern_type.name})"
-        )
-
-    @property
-    def mistake(self) -> str:
-        """Why the pattern does not match what it appears to, or ""."""
-        return find_pattern_mistake(self.resource_type, self.name or "", self.pattern_type)
-
-    def covers(self, other: ResourcePattern) -> bool:
-        """Return whether this pattern matches every name that `other` matches."""
-        if self.pattern_type == PatternType.PREFIXED:
-            return self.resource_type == other.resource_type and (other.name or "").startswith(self.name or "")
-        return self == other or (self.resource_type, self.name) == (other.resource_type, WILDCARD)
 
 
 class AccessControlEntry(NamedTuple):
-    """Who is allowed or denied an operation. In a filter, None matches every principal or host."""
+    """Who is allowed or denied an operation."""
 
-    principal: str | None
-    host: str | None
+    principal: str
+    host: str
     operation: AclOperation
     permission_type: AclPermissionType
 
     @property
     def mistake(self) -> str:
         """Why this denial does not apply to the clients that it appears to, or ""."""
-        return find_denial_mistake(self.principal or "", self.host or "", self.permission_type)
+        return find_denial_mistake(self.principal, self.host, self.permission_type)
 
     def __str__(self) -> str:
         return (
@@ -111,10 +86,6 @@ class AccessControlEntry(NamedTuple):
 
 
 AclsByResource = dict[ResourcePattern, set[AccessControlEntry]]
-
-ANY_RESOURCE = ResourcePattern(ResourceType.ANY, None, PatternType.ANY)
-ANY_ENTRY = AccessControlEntry(None, None, AclOperation.ANY, AclPermissionType.ANY)
-CLUSTER = ResourcePattern(ResourceType.CLUSTER, CLUSTER_RESOURCE_NAME, PatternType.LITERAL)
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -126,7 +97,7 @@ def run(arguments: Sequence[str]) -> int:
     if action == "list":
         principals = _parse_principals(options.principal)
         with open_client(options) as client:
-            acls = describe_acls(client, _select_resources(options) or [ANY_RESOURCE])
+            acls = _describe(create_operator(client), _select_resources(options) or [ANY_RESOURCE])
         _print_listing(acls, principals, as_json=options.json)
         for resource, entries in sorted((_filter_by_principal(acls, principals) if principals else acls).items()):
             for entry in sorted(entries):
@@ -135,7 +106,7 @@ def run(arguments: Sequence[str]) -> int:
         return 0
     requested = _requested_acls(parser, options)
     with open_client(options) as client:
-        changed = (_add if action == "add" else _remove)(client, requested, options)
+        changed = (_add if action == "add" else _remove)(create_operator(client), requested, options)
     if options.json:
         print_json({"added" if action == "add" else "removed": to_json_rows(changed)})
     return 0
@@ -289,25 +260,33 @@ def _parse_principals(texts: list[str]) -> list[str]:
 # --- actions
 
 
-def describe_acls(client: ClusterClient, filters: Iterable[ResourcePattern]) -> AclsByResource:
-    """Return the ACLs that match any of the filters, or raise ClientError."""
-    acls: AclsByResource = {}
-    for resource_filter in filters:
-        response = client.request_with_retries(
-            build_describe_acls(resource_filter.resource_type, resource_filter.name, resource_filter.pattern_type)
+def create_operator(client: ClusterClient) -> Operator:
+    """Return the user of a connection, for the operations on users and ACLs."""
+    login = client.config.sasl
+    principal = f"User:{login.user}" if login and login.user else ""
+    return Operator(BlockingAdminClient(client), principal, login.mechanism if login else "")
+
+
+def group_by_resource(acls: Iterable[Acl]) -> AclsByResource:
+    """Return the entries of each resource."""
+    grouped: AclsByResource = {}
+    for acl in acls:
+        entry = AccessControlEntry(
+            acl.principal, acl.host, AclOperation(acl.operation), AclPermissionType(acl.permission_type)
         )
-        _raise_for_results([response])
-        for resource in response.resources:
-            for acl in resource.acls:
-                _collect(acls, resource, acl)
-    return acls
+        grouped.setdefault(ResourcePattern.of(acl), set()).add(entry)
+    return grouped
 
 
-def _add(client: ClusterClient, requested: AclsByResource, options: Namespace) -> AclsByResource:
+def _describe(operator: Operator, filters: Iterable[ResourcePattern]) -> AclsByResource:
+    return group_by_resource(acl for each in filters for acl in run_blocking(describe_acls(operator, each)))
+
+
+def _add(operator: Operator, requested: AclsByResource, options: Namespace) -> AclsByResource:
     """Create the ACLs that do not exist yet, and return them."""
     added: AclsByResource = {}
     for resource, entries in requested.items():
-        existing = entries & describe_acls(client, [resource]).get(resource, set())
+        existing = entries & _describe(operator, [resource]).get(resource, set())
         added[resource] = entries - existing
         if not options.json:
             for entry in sorted(existing):
@@ -316,38 +295,24 @@ def _add(client: ClusterClient, requested: AclsByResource, options: Namespace) -
             continue
         if not options.json:
             print(f"Adding ACLs for resource `{resource}`: \n {_format_entries(added[resource])}\n")
-        create_acls(client, {resource: added[resource]})
+        acls = [Acl._make((*resource, *entry)) for entry in added[resource]]
+        print_side_effects(plan := run_blocking(plan_acl_change(operator, create=acls)))
+        run_blocking(apply_acl_plan(operator, plan))
     if denied := {*_parse_principals(options.deny_principal)} - {WILDCARD_PRINCIPAL, ANONYMOUS_PRINCIPAL}:
         with suppress(ClientError):  # the ACLs exist, even if the users cannot be listed
-            users = {f"User:{user}" for user, _ in describe_credentials(client, None)}
+            users = {f"User:{account.name}" for account in run_blocking(describe_accounts(operator))}
             for principal in sorted(denied - users) if users else ():
                 print_warning(f"{to_printable(principal)} is not a SCRAM user; see `odradek users list`")
     return added
 
 
-def create_acls(client: ClusterClient, acls: AclsByResource) -> None:
-    """Create ACLs, which may already exist, or raise ClientError."""
-    creations = [
-        AclCreation(
-            resource_type=resource.resource_type,
-            resource_name=resource.name or "",
-            resource_pattern_type=resource.pattern_type,
-            **entry._asdict(),
-        )
-        for resource, entries in acls.items()
-        for entry in sorted(entries)
-    ]
-    if creations:
-        _raise_for_results(client.request_results(CreateAclsRequest(creations=creations), "results"))
-
-
-def _remove(client: ClusterClient, requested: AclsByResource, options: Namespace) -> AclsByResource:
+def _remove(operator: Operator, requested: AclsByResource, options: Namespace) -> AclsByResource:
     """Delete the matching ACLs of each resource that the user confirms, and return them."""
-    removed: AclsByResource = {}
+    removed: list[Acl] = []
     mistaken: AclsByResource = {}
     for resource, entries in requested.items():
         if resource.mistake:
-            existing = {entry for found in describe_acls(client, [resource]).values() for entry in found}
+            existing = {entry for found in _describe(operator, [resource]).values() for entry in found}
             mistaken[resource] = existing & entries if entries else existing
     unused = [each for each in mistaken if not mistaken[each]]
     if unused and not options.resource_pattern_type:
@@ -362,30 +327,10 @@ def _remove(client: ClusterClient, requested: AclsByResource, options: Namespace
         entries = {entry for entry in given if entry.principal not in corrected.get(resource, ())}
         if resource in unused or (resource in corrected and not entries):
             continue
+        print_side_effects(plan := run_blocking(plan_acl_removal(operator, resource, entries)))
         if options.force or _confirm_removal(resource, entries, as_json=options.json):
-            for acl in delete_acls(client, resource, entries):
-                _collect(removed, acl, acl)
-    return removed
-
-
-def delete_acls(client: ClusterClient, resource: ResourcePattern, entries: set[AccessControlEntry]) -> list[Any]:
-    """Delete these entries of a resource, or all if there are none. Return the matches, or raise ClientError."""
-    filters = [
-        DeleteAclsFilter(
-            resource_type_filter=resource.resource_type,
-            resource_name_filter=resource.name,
-            pattern_type_filter=resource.pattern_type,
-            principal_filter=entry.principal,
-            host_filter=entry.host,
-            operation=entry.operation,
-            permission_type=entry.permission_type,
-        )
-        for entry in sorted(entries) or [ANY_ENTRY]
-    ]
-    results = client.request_results(DeleteAclsRequest(filters=filters), "filter_results")
-    matches = [acl for result in results for acl in result.matching_acls]
-    _raise_for_results([*results, *matches])
-    return matches
+            removed += run_blocking(apply_acl_plan(operator, plan))
+    return group_by_resource(removed)
 
 
 def _confirm_removal(resource: ResourcePattern, entries: set[AccessControlEntry], *, as_json: bool) -> bool:
@@ -398,31 +343,13 @@ def _confirm_removal(resource: ResourcePattern, entries: set[AccessControlEntry]
     return reply.strip().lower() == "y"
 
 
-def _raise_for_results(results: Iterable[Any]) -> None:
-    """Raise for the first error. Kafka's message for a denial is a dump of the request, so the default replaces it."""
-    for result in results:
-        is_denied = result.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED
-        raise_for_error(result.error_code, None if is_denied else result.error_message)
-
-
-def _collect(acls: AclsByResource, resource: Any, entry: Any) -> None:
-    """Add an ACL from a response."""
-    try:
-        acls.setdefault(
-            ResourcePattern(
-                ResourceType(resource.resource_type), resource.resource_name, PatternType(resource.pattern_type)
-            ),
-            set(),
-        ).add(
-            AccessControlEntry(
-                entry.principal, entry.host, AclOperation(entry.operation), AclPermissionType(entry.permission_type)
-            )
-        )
-    except ValueError as error:
-        raise ClientError(f"The broker returned an unknown kind of ACL: {error}") from error
-
-
 # --- output
+
+
+def print_side_effects(plan: AclPlan) -> None:
+    """Warn of the side effects of a change."""
+    for effect in plan.side_effects:
+        print_warning(to_printable(effect))
 
 
 def _print_listing(acls: AclsByResource, principals: list[str], *, as_json: bool) -> None:

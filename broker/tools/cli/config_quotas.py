@@ -9,28 +9,23 @@ import re
 from argparse import Namespace
 from typing import Any
 
+from odradek.broker.admin.client import BlockingAdminClient, run_blocking
+from odradek.broker.admin.credentials import alter_credentials, describe_accounts
+from odradek.broker.admin.operator import Operator
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.credentials import build_scram_upsertion
 from odradek.broker.client.errors import raise_for_error
-from odradek.broker.security.scram import MIN_ITERATIONS, SCRAM_MECHANISMS, get_mechanism_name
+from odradek.broker.security.scram import MIN_ITERATIONS, SCRAM_MECHANISMS
 from odradek.broker.tools.cli.config_entities import CLIENTS, DEFAULT_ENTITY_NAME, IPS, USERS, ConfigEntity
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.dump.json_converter import format_java_double
-from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_client_quotas import (
     AlterClientQuotasRequest,
     OpData,
     RequestEntityData,
     RequestEntryData,
 )
-from odradek.protocol.messages.alter_user_scram_credentials import (
-    AlterUserScramCredentialsRequest,
-    ScramCredentialDeletion,
-    ScramCredentialUpsertion,
-)
 from odradek.protocol.messages.describe_client_quotas import ComponentData, DescribeClientQuotasRequest
-from odradek.protocol.messages.describe_user_scram_credentials import DescribeUserScramCredentialsRequest, UserName
 
 CREDENTIAL_PATTERN = re.compile(r"(?:iterations=(-?[0-9]*),)?password=(.*)")
 
@@ -41,37 +36,7 @@ IP_QUOTA_KEYS = ("connection_creation_rate",)
 MATCH_EXACT, MATCH_DEFAULT, MATCH_ANY = 0, 1, 2
 
 
-def describe_credentials(client: ClusterClient, user: str | None) -> list[tuple[str, dict[str, int]]]:
-    """Return sorted (user, iterations by mechanism) pairs for one user, or for all users if None."""
-    users = None if user is None else [UserName(name=user)]
-    response = client.request_with_retries(DescribeUserScramCredentialsRequest(users=users))
-    raise_for_error(response.error_code, response.error_message)
-    credentials = []
-    for result in response.results:
-        if result.error_code != ErrorCode.RESOURCE_NOT_FOUND:
-            raise_for_error(result.error_code, result.error_message)
-            iterations_by_mechanism = {
-                get_mechanism_name(info.mechanism): info.iterations for info in result.credential_infos
-            }
-            credentials.append((result.user, iterations_by_mechanism))
-    return sorted(credentials)
-
-
-def alter_credentials(
-    client: ClusterClient, user: str, configs_to_set: dict[str, str], keys_to_delete: list[str]
-) -> None:
-    """Upsert and delete a user's SCRAM credentials. Blocks while hashing passwords."""
-    request = AlterUserScramCredentialsRequest(
-        deletions=[
-            ScramCredentialDeletion(name=user, mechanism=SCRAM_MECHANISMS[name].code) for name in keys_to_delete
-        ],
-        upsertions=[_build_upsertion(user, name, text) for name, text in configs_to_set.items()],
-    )
-    for result in client.request_results(request, "results", broker=client.find_controller()):
-        raise_for_error(result.error_code, result.error_message)
-
-
-def _build_upsertion(user: str, mechanism: str, text: str) -> ScramCredentialUpsertion:
+def _parse_credential(mechanism: str, text: str) -> tuple[str, int]:
     match = CREDENTIAL_PATTERN.fullmatch(text)
     if match is None or re.search(r",\s*iterations=[0-9]+$", match[2]):  # it would become part of the password
         raise CommandError(f"Invalid credential property {mechanism}: expected [iterations=4096,password=…]")
@@ -82,7 +47,7 @@ def _build_upsertion(user: str, mechanism: str, text: str) -> ScramCredentialUps
         raise CommandError(
             f"Iterations {iterations} is less than the minimum {MIN_ITERATIONS} required for {mechanism}"
         )
-    return build_scram_upsertion(user, mechanism, match[2], iterations)
+    return match[2], iterations
 
 
 def describe(client: ClusterClient, entities: list[ConfigEntity], options: Namespace) -> None:
@@ -92,7 +57,7 @@ def describe(client: ClusterClient, entities: list[ConfigEntity], options: Names
     entries = _describe_quotas(client, entities)
     credentials = []
     if not any(entity.type != USERS or entity.name == DEFAULT_ENTITY_NAME for entity in entities):
-        credentials = describe_credentials(client, entities[0].name)
+        credentials = run_blocking(describe_accounts(Operator(BlockingAdminClient(client)), entities[0].name))
     if options.json:
         quotas = [{"entity": names, "quotas": values} for names, values in entries]
         print_json(
@@ -131,7 +96,13 @@ def alter(
     if is_scram and any(key not in SCRAM_MECHANISMS for key in (*configs_to_set, *keys_to_delete)):
         raise CommandError("Quotas and SCRAM credentials cannot be altered in the same command")
     if is_scram:
-        alter_credentials(client, entities[0].name or "", configs_to_set, keys_to_delete)
+        passwords = {mechanism: _parse_credential(mechanism, text) for mechanism, text in configs_to_set.items()}
+        operator, name, node_id = (
+            Operator(BlockingAdminClient(client)),
+            entities[0].name or "",
+            client.find_controller(),
+        )
+        run_blocking(alter_credentials(operator, "alter_credentials", name, passwords, keys_to_delete, node_id=node_id))
         return
     current_quotas = _describe_quotas(client, entities)
     unknown_keys = [key for key in keys_to_delete if not any(key in values for _, values in current_quotas)]

@@ -21,8 +21,6 @@ from odradek.broker.client.config import URL_PROPERTY
 from odradek.broker.security.jaas import SCRAM_LOGIN_MODULE, JaasError, parse_jaas_config, quote_option
 
 DEFAULT_MECHANISM = "SCRAM-SHA-512"
-BROKER_USER = "odradek-broker"
-"""The login with which the members of a generated cluster connect to each other."""
 
 _HEADER = "# `odradek users set-password` replaces this file. A path is relative to the client's working directory.\n"
 JAVA_FAILOVER_SETTINGS = {

@@ -33,7 +33,6 @@ from odradek.broker.tools.cluster.session import MigrationSummary
 from odradek.broker.tools.installation import templates
 from odradek.broker.tools.installation.certificates import AUTHORITY_FILE
 from odradek.broker.tools.installation.client_files import (
-    BROKER_USER,
     DEFAULT_MECHANISM,
     JAVA_FAILOVER_SETTINGS,
     find_password,
@@ -54,6 +53,7 @@ from odradek.broker.tools.installation.layout import (
 )
 from odradek.broker.tools.installation.members import HTTP_LISTENER, REGISTRY_LISTENER, Member
 from odradek.broker.tools.inventory import Progress
+from odradek.config.constants import BROKER_USER
 from odradek.config.extras import require_configured_extras
 from odradek.config.listeners import format_local_address, is_loopback
 from odradek.config.loader import load_config

@@ -26,12 +26,13 @@ from odradek.broker.tools.installation.client_files import (
     format_credentials,
     generate_password,
 )
+from odradek.config.constants import ADMIN_USER
 from odradek.config.listeners import format_local_address
 from odradek.config.loader import INIT_HEADER
 from odradek.config.resolver import POSTGRES_URL_KEY
 from odradek.config.sources import read_properties
 
-ADMIN, METRICS_USER = "admin", "prometheus"
+ADMIN, METRICS_USER = ADMIN_USER, "prometheus"
 CONFIG_FILE, ADMIN_FILE, CA_FILE = "server.properties", "admin.properties", "ca.pem"
 PROMETHEUS_FILE, METRICS_PASSWORD_FILE = "prometheus/prometheus.yml", "prometheus/odradek.password"
 STAGING_DIR = ".init"

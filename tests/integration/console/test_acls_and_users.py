@@ -65,16 +65,16 @@ def test_acls_are_created_filtered_and_deleted(deployment: Deployment, page: Pag
 
 
 def test_user_is_created_changed_locked_out_and_deleted(deployment: Deployment, page: Page) -> None:
-    first, second = "first pässword ", "second-password"
+    first, second = "first pässword", "second-password"
     page.set_extra_http_headers(deployment.login_headers("admin"))
     page.goto(f"{deployment.url}/new-user")
     submit(page, "Create user", name="carol", password=first, repeated_password=second)
     assert first not in page.content() and second not in page.content()
-    # Creating the user then brings the metadata of the console's broker up to date.
-    run(deployment, "acls --add --allow-principal User:carol --cluster --operation Alter")
     run(deployment, "configs --alter --user carol --add-config producer_byte_rate=2048")
     submit(page, "Create user", password=first, repeated_password=first)
     expect(page.locator("#quotas")).to_contain_text("2.00 KiB/s")
+    # Changing the password then brings the metadata of the console's broker up to date.
+    run(deployment, "acls --add --allow-principal User:carol --cluster --operation Alter")
     form = {"name": "carol", "password": "x", "repeated_password": "x"}
     headers = {"Origin": deployment.url, **deployment.login_headers("admin")}
     assert page.request.post(f"{deployment.url}/new-user", form=form, headers=headers).status == 422
@@ -84,8 +84,8 @@ def test_user_is_created_changed_locked_out_and_deleted(deployment: Deployment, 
 
     page.set_extra_http_headers({"Authorization": basic("carol", second)})
     page.get_by_role("link", name="Delete user").click()
-    expect(page.locator("#own-account")).to_be_visible()
-    page.get_by_role("link", name="Cancel").click()
+    expect(page.locator("#denial")).to_contain_text("cannot delete itself")
+    page.go_back()
     page.locator("tr", has_text="User:carol").get_by_role("link", name="Delete").click()
     submit(page, "Delete ACL")
     expect(page.get_by_role("alert")).to_contain_text("locks you out")
@@ -96,8 +96,13 @@ def test_user_is_created_changed_locked_out_and_deleted(deployment: Deployment, 
 
     page.set_extra_http_headers(deployment.login_headers("admin"))
     page.goto(f"{deployment.url}/delete-user?name=carol")
+    run(deployment, "users grant carol --consume carol")
     page.get_by_role("checkbox").check()
     submit(page, "Delete user")
+    expect(page.get_by_role("alert")).to_contain_text("has changed since")
+    page.get_by_role("checkbox").check()
+    submit(page, "Delete user")
+    assert not list_acls(deployment, "carol")
     assert list_working_mechanisms(deployment, "carol", second) == []
     assert not any(password in node.log_text() for node in deployment.nodes for password in (first, second))
 
@@ -109,4 +114,4 @@ def test_restricted_user_can_neither_see_nor_change_them(deployment: Deployment,
     form |= {"permission_type": "ALLOW", "resource_type": "CLUSTER"}
     for path in ("/new-acl", "/new-user"):
         response = user_page.request.post(path, form=form, headers={"Origin": deployment.url})
-        assert response.status == 422 and "CLUSTER_AUTHORIZATION_FAILED" in response.text()
+        assert response.status == 403 and "permission on the cluster" in response.text()

@@ -17,19 +17,19 @@ from tests.support.checkers.guides import Terminal, parse_blocks
 
 pytestmark = pytest.mark.single_node("starts its own broker")
 
-PRODUCE, CONSUME = "Write Create Describe", "Read Describe"
+PRODUCE, CONSUME, JOIN = "Write Create Describe DescribeConfigs", "Read Describe DescribeConfigs", "Read Describe"
 EVERYTHING = expand("topic * All", "group * All", "id * All", "cluster * All")
 MONITOR = expand(*(f"{kind} * Describe DescribeConfigs" for kind in ("topic", "group", "cluster")))
 UI = MONITOR | expand("topic * Read")
 UI_WITHOUT_PAYROLL = UI - expand("topic payroll.* All")
 ORDERS, PAYMENTS = expand(f"topic orders {CONSUME}"), expand(f"topic payments {PRODUCE}")
-BILLING = expand(f"topic billing.* {PRODUCE}", f"group billing-* {CONSUME}", "id billing-* Write")
+BILLING = expand(f"topic billing.* {PRODUCE}", f"group billing-* {JOIN}", "id billing-* Write")
 WORDCOUNT = expand(
     *(f"topic lines {CONSUME}", f"topic counts {PRODUCE}", f"topic wordcount-* Read {PRODUCE}"),
-    *(f"group wordcount {CONSUME}", "id wordcount-* Write"),
+    *(f"group wordcount {JOIN}", "id wordcount-* Write"),
 )
-CONNECT = expand(f"topic connect-* Read {PRODUCE}", f"topic shop.* Read {PRODUCE}", f"group connect* {CONSUME}")
-MIRROR = expand(f"topic * {CONSUME} DescribeConfigs")
+CONNECT = expand(f"topic connect-* Read {PRODUCE}", f"topic shop.* Read {PRODUCE}", f"group connect* {JOIN}")
+MIRROR = expand(f"topic * {CONSUME}")
 DENY_PAYROLL = "--deny-principal User:ui --operation All --topic 'payroll.*' --resource-pattern-type prefixed"
 DENY_ALL = "--deny-principal 'User:*' --operation All --topic '*' --group '*' --transactional-id '*' --cluster"
 SET_UP, NO_LOGIN = "not an example", "cannot log in"
@@ -61,7 +61,7 @@ STORIES: list[tuple[str, dict[str, set[str] | str]]] = [
         "shop",
         {
             "users create shop --produce orders --consume payments --group shop": expand(
-                f"topic orders {PRODUCE}", f"topic payments {CONSUME}", f"group shop {CONSUME}"
+                f"topic orders {PRODUCE}", f"topic payments {CONSUME}", f"group shop {JOIN}"
             )
         },
     ),
@@ -97,8 +97,6 @@ STORIES: list[tuple[str, dict[str, set[str] | str]]] = [
         {
             "users create connect --produce 'connect-*' --consume 'connect-*' --group 'connect*' --produce 'shop.*' "
             "--consume 'shop.*'": CONNECT,
-            "acls add --allow-principal User:connect --operation DescribeConfigs --topic 'connect-*' "
-            "--resource-pattern-type prefixed": CONNECT | expand("topic connect-* DescribeConfigs"),
         },
     ),
     *(
@@ -106,7 +104,7 @@ STORIES: list[tuple[str, dict[str, set[str] | str]]] = [
             user,
             {
                 f"users create {user} --produce {topic} --consume {topic} --group {group}": expand(
-                    f"topic {topic} Read {PRODUCE}", f"group {group} {CONSUME}"
+                    f"topic {topic} Read {PRODUCE}", f"group {group} {JOIN}"
                 )
             },
         )

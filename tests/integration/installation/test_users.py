@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -17,7 +16,6 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import ClientError
 from odradek.broker.client.security import with_security
-from odradek.broker.tools.cli import users
 from odradek.broker.tools.cli.client_options import read_property_file
 from odradek.broker.tools.installation import client_files
 from odradek.protocol.messages.metadata import MetadataRequest
@@ -56,8 +54,8 @@ def test_a_transactional_application_works_with_exactly_its_rights(server: Serve
     rights = ("--produce", "shop.*", "--consume", "shop.orders", "--group", "shop", "--transactional-id", "shop-*")
     result = server.run("users", "create", "shop", *rights)
     assert list_acls(server, "shop") == {
-        *(f"{operation} TOPIC PREFIXED shop." for operation in ("WRITE", "CREATE", "DESCRIBE")),
-        *(f"{operation} TOPIC LITERAL shop.orders" for operation in ("READ", "DESCRIBE")),
+        *(f"{operation} TOPIC PREFIXED shop." for operation in ("WRITE", "CREATE", "DESCRIBE", "DESCRIBE_CONFIGS")),
+        *(f"{operation} TOPIC LITERAL shop.orders" for operation in ("READ", "DESCRIBE", "DESCRIBE_CONFIGS")),
         *(f"{operation} TRANSACTIONAL_ID PREFIXED shop-" for operation in ("WRITE", "DESCRIBE")),
         "READ GROUP LITERAL shop",
     }
@@ -73,7 +71,7 @@ def test_a_transactional_application_works_with_exactly_its_rights(server: Serve
     consumer.subscribe(["shop.orders"])
     assert consumer.poll(60).value() == b"order-1"
     consumer.close()
-    assert "  topic shop.*: Write, Create, Describe\n" in server.run("users", "list").out
+    assert "  topic shop.*: Write, Create, Describe, DescribeConfigs\n" in server.run("users", "list").out
 
 
 def test_deletion_ends_the_connections_and_acls_of_only_that_user(server: Server) -> None:
@@ -86,11 +84,32 @@ def test_deletion_ends_the_connections_and_acls_of_only_that_user(server: Server
         with pytest.raises(ClientError):
             connections[0].request(MetadataRequest(topics=[]))
         connections[1].request(MetadataRequest(topics=[]))
-    assert "leaver" not in server.run("users", "list").out and len(list_acls(server, "stayer")) == 3
+    assert "leaver" not in server.run("users", "list").out and len(list_acls(server, "stayer")) == 4
 
     Path("old.properties").write_text(Path("leaver.properties").read_text())
     assert not server.run("users", "create", "leaver").code
     assert can_log_in("leaver.properties") and not can_log_in("old.properties") and not list_acls(server, "leaver")
+
+
+def test_a_user_from_before_describe_configs_gets_it_when_the_command_is_repeated(server: Server) -> None:
+    rights = ("older", "--produce", "older", "--consume", "older-in")
+    server.run("users", "create", *rights)
+    expected, files = list_acls(server, "older"), Path("older.properties").read_text()
+    removal = ("--allow-principal", "User:older", "--operation", "DescribeConfigs", "--topic", "older", "--force")
+    for action in ("create", "grant"):
+        server.run("acls", "remove", *removal)
+        assert list_acls(server, "older") < expected
+        assert not server.run("users", action, *rights).code
+        assert list_acls(server, "older") == expected and Path("older.properties").read_text() == files
+    server.run("acls", "remove", *removal)
+    assert not server.run("users", "revoke", *rights).code and not list_acls(server, "older")
+
+
+def test_a_producer_may_delay_records(server: Server, set_stdin: Callable[[str], None]) -> None:
+    server.run("topics", "create", "later", "--config", "delivery.mode=scheduled")
+    server.run("users", "create", "planner", "--produce", "later")
+    set_stdin("reminder\n")
+    assert not cli.run_unchecked("produce", "later", "--delay-ms", "1", "--command-config", "planner.properties").code
 
 
 def test_a_new_password_ends_the_connections_of_only_that_user(server: Server) -> None:
@@ -128,18 +147,22 @@ def test_a_chosen_password_needs_no_escaping(server: Server, set_stdin: Callable
 def test_an_interrupted_creation_can_be_repeated(server: Server, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
     completed = []
 
-    def call_and_interrupt(original: Any, *arguments: object, **keywords: object) -> None:
-        completed.append(original(*arguments, **keywords))
-        if len(completed) > step:
-            raise KeyboardInterrupt
+    def wrap(original: Any) -> Any:
+        def call_and_interrupt(*arguments: object, **keywords: object) -> Any:
+            completed.append(original(*arguments, **keywords))
+            if len(completed) > step:
+                raise KeyboardInterrupt
+            return completed[-1]
+
+        return call_and_interrupt
 
     with monkeypatch.context() as patch:
-        for owner, name in ((client_files, "write_file"), (users.acls, "create_acls"), (users, "alter_credentials")):
-            patch.setattr(owner, name, partial(call_and_interrupt, getattr(owner, name)))
+        for owner, name in ((client_files, "write_file"), (ClusterClient, "request_with_retries")):
+            patch.setattr(owner, name, wrap(getattr(owner, name)))
         command = ("users", "create", user := f"interrupted-{step}", "--produce", "orders")
         assert server.run(*command).code == 130
     assert not server.run(*command).code
-    assert can_log_in(f"{user}.properties") and len(list_acls(server, user)) == 3
+    assert can_log_in(f"{user}.properties") and len(list_acls(server, user)) == 4
     assert read_librdkafka_file(user)["sasl.password"] in Path(f"{user}.properties").read_text()
 
 

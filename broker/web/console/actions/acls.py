@@ -2,29 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from enum import IntEnum
-from functools import partial
 from hashlib import sha256
 from typing import Any, NamedTuple, TypeVar
 
-from odradek.broker.client.requests import build_describe_acls
-from odradek.broker.metadata.controller.acls import ANY, AclFilter, find_acls
-from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.admin.acls import AclPlan, ResourcePattern, apply_acl_plan, describe_acls, plan_acl_change
+from odradek.broker.admin.operator import Operator
+from odradek.broker.client.errors import ResponseError, is_retriable
 from odradek.broker.security.acl import (
     CLUSTER_ALTER,
     CLUSTER_DESCRIBE,
     CLUSTER_RESOURCE_NAME,
     PATTERN_HINT,
-    PRINCIPAL_WITHOUT_ACLS,
     VALID_OPERATIONS,
     WILDCARD,
-    WILDCARD_PRINCIPAL,
     Acl,
     AclOperation,
     AclPermissionType,
     PatternType,
-    Permission,
     ResourceType,
     find_acl_mistake,
     find_pattern_mistake,
@@ -39,14 +36,13 @@ from odradek.broker.web.console.actions.forms import (
     handle_form,
     read_form,
     redirect,
-    send_action,
-    send_lookup,
 )
+from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import ListQuery, ResultPage, paginate, parse_list_query, parse_params
-from odradek.broker.web.server import HttpResponse, HttpUser
-from odradek.protocol.messages.create_acls import AclCreation, CreateAclsRequest
-from odradek.protocol.messages.delete_acls import DeleteAclsFilter, DeleteAclsRequest
+from odradek.broker.web.policy import FORBIDDEN
+from odradek.broker.web.server import HttpError, HttpResponse
+from odradek.protocol.errors import ErrorCode
 
 Choice = TypeVar("Choice", bound=IntEnum)
 
@@ -75,7 +71,7 @@ class AclRow(NamedTuple):
 
 
 def build_acl_row(acl: Acl) -> AclRow:
-    """Describe an ACL for a page or the audit log."""
+    """Describe an ACL for a page."""
     return AclRow(
         principal=acl.principal,
         resource_type=ResourceType(acl.resource_type).name,
@@ -84,7 +80,7 @@ def build_acl_row(acl: Acl) -> AclRow:
         permission_type=AclPermissionType(acl.permission_type).name,
         operation=AclOperation(acl.operation).name,
         host=acl.host,
-        digest=_compute_digest(acl),
+        digest=compute_digest(acl),
         mistake=find_acl_mistake(acl),
     )
 
@@ -95,40 +91,51 @@ def paginate_acls(acls: Iterable[Acl], query: ListQuery, get_name: Callable[[Acl
     return result._replace(rows=tuple(map(build_acl_row, result.rows)))
 
 
-def _compute_digest(value: object) -> str:
+def compute_digest(value: object) -> str:
+    """Return a short text that identifies an ACL or a plan in a link or a form."""
     return sha256(ascii(value).encode()).hexdigest()[:32]
 
 
-async def describe_acls(
-    page: PageContext, *, resource_type: int = ANY, resource_name: str | None = None, principal: str | None = None
-) -> list[Acl]:
-    """Return the ACLs that match, including the prefixes and wildcards that cover `resource_name`. Raises HttpError."""
-    if page.user.authorizer is None:
-        return []
-    request = build_describe_acls(resource_type, resource_name, PatternType.MATCH, principal)
-    response = await send_lookup(page, request, CLUSTER_DESCRIBE)
-    acls: list[Acl] = await page.run_in_executor(
-        lambda: [
-            Acl(
-                resource_type=resource.resource_type,
-                resource_name=resource.resource_name,
-                pattern_type=resource.pattern_type,
-                principal=entry.principal,
-                host=entry.host,
-                operation=entry.operation,
-                permission_type=entry.permission_type,
-            )
-            for resource in response.resources
-            for entry in resource.acls
-        ]
-    )
-    page.reserve_memory(acls)
-    return acls
+@contextmanager
+def open_operator(page: PageContext) -> Iterator[Operator]:
+    """Yield the page's user for operations on users and ACLs. An error response becomes an HttpError."""
+    user = page.user
+    try:
+        yield Operator(page.client, user.principal, "", user.host, user.authorizer, page.run_in_executor)
+    except ResponseError as error:
+        if error.code != ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
+            raise HttpError(
+                UNAVAILABLE if is_retriable(error.code) else "422 Unprocessable Content", error.message
+            ) from None
+        denial = find_denial(page, CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME) or _find_denial(page)
+        raise HttpError(FORBIDDEN, denial.removesuffix(".") or error.message) from None
+
+
+def confirm_side_effects(form: Form, plan: AclPlan) -> None:
+    """Raise FormError if a change has side effects, unless the user has confirmed the same plan."""
+    if plan.side_effects and form["confirmation"] != (digest := compute_digest(plan)):
+        form["expected_confirmation"] = digest
+        raise FormError(" ".join([*plan.side_effects, "Nothing has been changed yet."]), "confirmation")
+
+
+async def _change_acls(
+    page: PageContext, form: Form, *, create: Sequence[Acl] = (), delete: Sequence[Acl] = ()
+) -> None:
+    with open_operator(page) as operator:
+        confirm_side_effects(form, plan := await plan_acl_change(operator, create=create, delete=delete))
+        await apply_acl_plan(operator, plan)
 
 
 async def _describe_filtered(page: PageContext, filters: dict[str, str]) -> list[Acl]:
-    resource_type = ResourceType.__members__.get(filters.get("resource_type", ""), ANY)
-    return await describe_acls(page, resource_type=resource_type, resource_name=filters.get("resource_name"))
+    if page.user.authorizer is None:
+        return []
+    resource_type = ResourceType.__members__.get(filters.get("resource_type", ""), ResourceType.ANY)
+    with open_operator(page) as operator:
+        acls = await describe_acls(
+            operator, ResourcePattern(resource_type, filters.get("resource_name"), PatternType.MATCH)
+        )
+    page.reserve_memory(acls)
+    return acls
 
 
 def _parse_filters(page: PageContext) -> dict[str, str]:
@@ -164,27 +171,13 @@ async def create_acls(page: PageContext) -> PageRenderers | HttpResponse:
 
     async def submit() -> HttpResponse:
         acls = _parse_acls(form)
-        await _confirm_side_effects(page, form, acls, is_deletion=False)
-        creations = [
-            AclCreation(
-                resource_type=acl.resource_type,
-                resource_name=acl.resource_name,
-                resource_pattern_type=acl.pattern_type,
-                principal=acl.principal,
-                host=acl.host,
-                operation=acl.operation,
-                permission_type=acl.permission_type,
-            )
-            for acl in acls
-        ]
-        request, details = CreateAclsRequest(creations=creations), _build_audit_details(acls)
-        await send_action(page, "create_acls", request, lambda response: response.results, details=details)
+        await _change_acls(page, form, create=acls)
         return redirect("acls", q=acls[0].principal[:_MAX_REDIRECT_SEARCH_LENGTH])
 
     types_by_operation = {
         operation.name: [each.name for each in VALID_OPERATIONS if _is_valid(operation, each)]
         for operation in AclOperation
-        if operation != ANY
+        if operation != AclOperation.ANY
     }
     return await handle_form(
         page,
@@ -233,104 +226,15 @@ async def delete_acl(page: PageContext) -> PageRenderers | HttpResponse:
     form, filters = await read_form(page), _parse_filters(page)
     acls = await _describe_filtered(page, filters)
     acl = await page.run_in_executor(
-        lambda: next((each for each in acls if _compute_digest(each) == form["digest"]), None)
+        lambda: next((each for each in acls if compute_digest(each) == form["digest"]), None)
     )
     missing_reason = "This ACL does not exist. It may have been deleted already."
 
     async def submit() -> HttpResponse:
         if acl is None:
             raise FormError("Nothing was deleted.")
-        await _confirm_side_effects(page, form, [acl], is_deletion=True)
-        exact_filter = DeleteAclsFilter(
-            resource_type_filter=acl.resource_type,
-            resource_name_filter=acl.resource_name,
-            pattern_type_filter=acl.pattern_type,
-            principal_filter=acl.principal,
-            host_filter=acl.host,
-            operation=acl.operation,
-            permission_type=acl.permission_type,
-        )
-        request, details = DeleteAclsRequest(filters=[exact_filter]), _build_audit_details([acl])
-        await send_action(page, "delete_acl", request, lambda response: response.filter_results, details=details)
+        await _change_acls(page, form, delete=[acl])
         return redirect("acls", **filters)
 
     denial = _find_denial(page) or ("" if acl else missing_reason)
     return await handle_form(page, form, submit, "delete_acl.html", row=acl and build_acl_row(acl), denial=denial)
-
-
-def _build_audit_details(acls: Sequence[Acl]) -> dict[str, str]:
-    row = build_acl_row(acls[0])
-    return {
-        "acl_principal": row.principal,
-        "acl_host": row.host,
-        "permission": row.permission_type,
-        "operations": ",".join(AclOperation(acl.operation).name for acl in acls),
-        "resource": f"{row.resource_type}:{row.pattern_type}:{row.resource_name}",
-    }
-
-
-async def _confirm_side_effects(page: PageContext, form: Form, acls: Sequence[Acl], *, is_deletion: bool) -> None:
-    """Raise FormError if the change has side effects, unless the user has confirmed the same change and effects."""
-    if _find_denial(page):
-        return
-    find = partial(find_side_effects, page.user, page.client.image, acls, is_deletion=is_deletion)
-    effects = await page.run_in_executor(find)
-    if effects and form["confirmation"] != (digest := _compute_digest((acls, effects))):
-        form["expected_confirmation"] = digest
-        raise FormError(" ".join([*effects, "Nothing has been changed yet."]), "confirmation")
-
-
-def find_side_effects(user: HttpUser, image: MetadataImage, acls: Sequence[Acl], *, is_deletion: bool) -> list[str]:
-    """Describe who would unexpectedly lose or gain access. Call this in an executor.
-
-    Args:
-        acls: The ACLs to create or delete, which differ only in their operations.
-    """
-    assert user.authorizer is not None
-    acl, effects = acls[0], []
-    resource_type = ResourceType(acl.resource_type)
-    name = acl.resource_name + "\0" * (acl.pattern_type == PatternType.PREFIXED)  # has no literal ACL
-    current = set(find_acls(image, AclFilter(resource_type, name, PatternType.MATCH, None, None, ANY, ANY)))
-    changed = current - set(acls) if is_deletion else current | set(acls)
-    before, after = user.authorizer.copy_with(current), user.authorizer.copy_with(changed)
-
-    def compare(principal: str, *operations: AclOperation) -> set[int]:
-        """Return 1 for the operations that are gained, and -1 for those that are lost."""
-        checks = [(principal, user.host, Permission(each, resource_type), name, None) for each in operations]
-        return {after.authorize(*check) - before.authorize(*check) for check in checks}
-
-    if resource_type == ResourceType.CLUSTER:
-        if -1 in compare(user.principal, AclOperation.ALTER, AclOperation.DESCRIBE):
-            effects.append(f"This locks you out: {user.principal} could no longer manage ACLs and users here.")
-        if -1 in compare(acl.principal, AclOperation.CLUSTER_ACTION) or _revokes_cluster_action(current, changed):
-            effects.append("Brokers that log in as this principal may no longer be able to reach each other.")
-    default_changes = compare(PRINCIPAL_WITHOUT_ACLS, *VALID_OPERATIONS[resource_type])
-    if not current and -1 in default_changes:
-        effects.append(
-            "This is the first ACL of the resource, so allow.everyone.if.no.acl.found stops applying to it. "
-            "Clients without an ACL lose access."
-        )
-    if current == set(acls) and 1 in default_changes:
-        effects.append(
-            "This is the last ACL of the resource, so allow.everyone.if.no.acl.found then opens it to every client."
-        )
-    return effects
-
-
-def _revokes_cluster_action(before: set[Acl], after: set[Acl]) -> bool:
-    """Return whether a grant of CLUSTER_ACTION is deleted or denied for any host, which may be a broker's."""
-
-    def select(acls: set[Acl], permission_type: AclPermissionType) -> set[tuple[str, str]]:
-        return {
-            (acl.principal, acl.host)
-            for acl in acls
-            if acl.permission_type == permission_type
-            and acl.operation in (AclOperation.CLUSTER_ACTION, AclOperation.ALL)
-        }
-
-    granted = select(before, AclPermissionType.ALLOW)
-    return not granted <= select(after, AclPermissionType.ALLOW) or any(
-        denied == grantee or WILDCARD_PRINCIPAL in (denied, grantee)
-        for denied, _ in select(after - before, AclPermissionType.DENY)
-        for grantee, _ in granted
-    )

@@ -1,27 +1,29 @@
-"""The users that have SCRAM credentials, and the forms that create, change and delete them.
-
-A password is hashed in an executor, and appears in no Kafka request, log or page. A change covers all of the user's
-mechanisms, because the old password would still work with any other. Kafka needs one request for each mechanism.
-"""
+"""The users that have SCRAM credentials, and the forms that create, change and delete them."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import partial
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from odradek.broker.client.credentials import build_scram_upsertion
-from odradek.broker.runtime.names import MAX_NAME_BYTES, is_long_name, shorten_name
+from odradek.broker.admin import users
+from odradek.broker.admin.credentials import Account, describe_accounts
+from odradek.broker.admin.errors import OperationError
+from odradek.broker.admin.rights import MONITOR_DESCRIPTION, PRESETS, parse_rights
+from odradek.broker.runtime.names import is_long_name, shorten_name
 from odradek.broker.security.acl import (
     CLUSTER_ALTER,
-    CLUSTER_DESCRIBE,
     CLUSTER_DESCRIBE_CONFIGS,
     CLUSTER_RESOURCE_NAME,
-    WILDCARD_PRINCIPAL,
+    Acl,
 )
-from odradek.broker.security.scram import MIN_ITERATIONS, SCRAM_MECHANISMS, get_mechanism_name
-from odradek.broker.web.console.actions.acls import ACL_SORT_KEYS, describe_acls, paginate_acls
+from odradek.broker.security.scram import SCRAM_MECHANISMS
+from odradek.broker.web.console.actions.acls import (
+    ACL_SORT_KEYS,
+    compute_digest,
+    confirm_side_effects,
+    open_operator,
+    paginate_acls,
+)
 from odradek.broker.web.console.actions.forms import (
     Form,
     FormError,
@@ -30,30 +32,14 @@ from odradek.broker.web.console.actions.forms import (
     read_form,
     redirect,
     require_confirmation,
-    send_action,
-    send_lookup,
 )
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import KEEP_ORDER, ListQuery, ResultPage, paginate, parse_list_query
 from odradek.broker.web.server import HttpError, HttpResponse
-from odradek.protocol.messages.alter_user_scram_credentials import (
-    AlterUserScramCredentialsRequest,
-    ScramCredentialDeletion,
-    ScramCredentialUpsertion,
-)
-from odradek.protocol.messages.describe_client_quotas import ComponentData, DescribeClientQuotasRequest
-from odradek.protocol.messages.describe_user_scram_credentials import DescribeUserScramCredentialsRequest, UserName
 
-MAX_PASSWORD_LENGTH = 1024
-_MISSING_REASON = "No user with this name has SCRAM credentials."
-_MATCH_EXACT, _MATCH_DEFAULT = 0, 1
-
-
-class UserRow(NamedTuple):
-    """A user, and the iteration count of each of its SCRAM mechanisms."""
-
-    name: str
-    iterations: dict[str, int]
+MAX_NAMES_PER_RIGHT = 50
+_MISSING_REASON = "No user with this name has SCRAM credentials or ACLs."
+_RIGHTS = {"presets": PRESETS, "monitor_description": MONITOR_DESCRIPTION}
 
 
 class QuotaRow(NamedTuple):
@@ -65,23 +51,22 @@ class QuotaRow(NamedTuple):
     value: float
 
 
-async def _describe_users(page: PageContext, names: list[UserName] | None = None) -> list[UserRow]:
-    response = await send_lookup(page, DescribeUserScramCredentialsRequest(users=names), CLUSTER_DESCRIBE)
-    users: list[UserRow] = await page.run_in_executor(
-        lambda: [
-            UserRow(each.user, {get_mechanism_name(info.mechanism): info.iterations for info in each.credential_infos})
-            for each in response.results
-            if not each.error_code
-        ]
-    )
-    page.reserve_memory(users)
-    return users
+async def _describe_accounts(page: PageContext) -> list[Account]:
+    with open_operator(page) as operator:
+        accounts = await describe_accounts(operator)
+    page.reserve_memory(accounts)
+    return accounts
 
 
-async def _find_user(page: PageContext, shortened_name: str) -> UserRow | None:
-    names = None if is_long_name(shortened_name) else [UserName(name=shortened_name)]
-    matches = (user for user in await _describe_users(page, names) if shorten_name(user.name) == shortened_name)
-    return await page.run_in_executor(lambda: next(matches, None))
+async def _find_user(page: PageContext, name: str) -> users.User | None:
+    """Find a user by the name in a link, which is shortened if it is long."""
+    if is_long_name(name):
+        matches = (each.name for each in await _describe_accounts(page) if shorten_name(each.name) == name)
+        name = await page.run_in_executor(lambda: next(matches, ""))
+    with open_operator(page) as operator:
+        user = await users.describe_user(operator, name)
+    page.reserve_memory([*user.acls, *user.common_acls])
+    return user if user.exists else None
 
 
 def _list_enabled_mechanisms(page: PageContext) -> list[str]:
@@ -93,14 +78,14 @@ def _find_denial(page: PageContext) -> str:
     return find_denial(page, CLUSTER_ALTER, CLUSTER_RESOURCE_NAME)
 
 
-def _is_super_user(page: PageContext, user: UserRow) -> bool:
+def _is_super_user(page: PageContext, user: users.User) -> bool:
     return page.user.authorizer is not None and page.user.authorizer.is_super_user(f"User:{user.name}")
 
 
 async def show_users(page: PageContext) -> PageRenderers:
     """Serve /users."""
-    query, users = parse_list_query(page.request.query, KEEP_ORDER), await _describe_users(page)
-    result = await page.run_in_executor(lambda: paginate(users, query, KEEP_ORDER, lambda row: row.name))
+    query, accounts = parse_list_query(page.request.query, KEEP_ORDER), await _describe_accounts(page)
+    result = await page.run_in_executor(lambda: paginate(accounts, query, KEEP_ORDER, lambda row: row.name))
     return page.page(
         "users.html", page=result, mechanisms=_list_enabled_mechanisms(page), denial=_find_denial(page)
     )._replace(json_value=lambda: result)
@@ -111,28 +96,49 @@ async def create_user(page: PageContext) -> PageRenderers | HttpResponse:
     form, mechanisms = await read_form(page), _list_enabled_mechanisms(page) or list(SCRAM_MECHANISMS)
 
     async def submit() -> HttpResponse:
-        name = form.get_text("name")
-        if not name or is_long_name(name) or not name.isprintable() or name == "*" or name.startswith("User:"):
-            raise FormError(f"Enter a name of up to {MAX_NAME_BYTES} bytes, without the prefix User:.", "name")
-        if not _find_denial(page) and await _find_user(page, name):
-            raise FormError("This user exists already. Change the password on the user's page.", "name")
-        await _set_password(page, form, "create_user", UserRow(name, dict.fromkeys(mechanisms, MIN_ITERATIONS)))
+        users.check_name(name := form.get_text("name"))
+        password, rights = _read_password(form), _parse_rights(form, name)
+        with open_operator(page) as operator:
+            plan = await users.plan_creation(operator, await users.describe_user(operator, name), rights, mechanisms)
+            confirm_side_effects(form, plan.acls)
+            await users.apply_user_plan(operator, plan, password)
         return redirect("user", name=name)
 
-    return await handle_form(page, form, submit, "new_user.html", mechanisms=mechanisms, denial=_find_denial(page))
+    return await handle_form(
+        page,
+        form,
+        submit,
+        "new_user.html",
+        mechanisms=mechanisms,
+        has_authorizer=page.user.authorizer is not None,
+        denial=_find_denial(page),
+        error=None,
+        **_RIGHTS,
+    )
 
 
 async def edit_user(page: PageContext) -> PageRenderers | HttpResponse:
-    """Handle /user, which shows the ACLs and quotas of the user in the parameter `name`, and changes the password."""
+    """Handle /user, which shows the user in the parameter `name`, and changes its rights or its password."""
     form, query = await read_form(page), parse_list_query(page.request.query, ACL_SORT_KEYS)
     if (user := await _find_user(page, form["name"])) is None:
         return _show_missing_user(page)
-    acls = [await describe_acls(page, principal=each) for each in {f"User:{user.name}", WILDCARD_PRINCIPAL}]
+    acls = chain(user.acls, user.common_acls)
     may_describe_configs = page.user.is_authorized(CLUSTER_DESCRIBE_CONFIGS, CLUSTER_RESOURCE_NAME)
 
     async def submit() -> HttpResponse:
-        await _set_password(page, form, "change_password", user)
-        return redirect("user", name=form["name"], saved="password")
+        change, password = form["change"], ""
+        with open_operator(page) as operator:
+            if change not in ("grant", "revoke"):
+                change, password = "password", _read_password(form)
+                plan = await users.plan_password_change(operator, user, file_mechanism=None)
+            elif rights := _parse_rights(form, user.name):
+                plan = await (users.plan_grant if change == "grant" else users.plan_revocation)(operator, user, rights)
+            else:
+                raise FormError("Name at least one right.", "produce")
+            # The page after the redirect cannot show the notes, so they are confirmed like side effects.
+            confirm_side_effects(form, plan.acls._replace(side_effects=plan.acls.side_effects + plan.notes))
+            await users.apply_user_plan(operator, plan, password)
+        return redirect("user", name=form["name"], saved=change) if user.iterations else redirect("users")
 
     return await handle_form(
         page,
@@ -142,9 +148,11 @@ async def edit_user(page: PageContext) -> PageRenderers | HttpResponse:
         account=user,
         is_super_user=may_describe_configs and _is_super_user(page, user),  # super.users is a broker config
         has_authorizer=page.user.authorizer is not None,
-        acls=await page.run_in_executor(lambda: paginate_acls(chain(*acls), query, lambda acl: acl.resource_name)),
+        acls=await page.run_in_executor(lambda: paginate_acls(acls, query, lambda acl: acl.resource_name)),
         quotas=await _describe_quotas(page, user.name) if may_describe_configs else None,
         denial=_find_denial(page),
+        error=None,
+        **_RIGHTS,
     )
 
 
@@ -155,11 +163,8 @@ def _show_missing_user(page: PageContext) -> PageRenderers:
 
 
 async def _describe_quotas(page: PageContext, name: str) -> ResultPage[QuotaRow]:
-    entries: list[Any] = []
-    for match_type, match in ((_MATCH_EXACT, name), (_MATCH_DEFAULT, None)):
-        component = ComponentData(entity_type="user", match_type=match_type, match=match)
-        request = DescribeClientQuotasRequest(components=[component], strict=False)
-        entries += (await send_lookup(page, request, CLUSTER_DESCRIBE_CONFIGS)).entries or ()
+    with open_operator(page) as operator:
+        entries = await users.describe_quotas(operator, name) + await users.describe_quotas(operator, None)
     page.reserve_memory(entries)
     named = (({part.entity_type: part.entity_name for part in entry.entity}, entry.values) for entry in entries)
     rows = (
@@ -170,51 +175,42 @@ async def _describe_quotas(page: PageContext, name: str) -> ResultPage[QuotaRow]
     return await page.run_in_executor(lambda: paginate(rows, ListQuery(), KEEP_ORDER, str))
 
 
-async def _set_password(page: PageContext, form: Form, action: str, user: UserRow) -> None:
+def _read_password(form: Form) -> str:
     password, repeated = form.pop("password", ""), form.pop("repeated_password", "")
-    if not 0 < len(password) <= MAX_PASSWORD_LENGTH:
-        raise FormError(f"Enter a password of up to {MAX_PASSWORD_LENGTH} characters.", "password")
     if password != repeated:
         raise FormError("The passwords differ. Enter both again.", "password")
-    requests = {}
-    for mechanism, iterations in user.iterations.items():
-        if _find_denial(page):  # the broker denies and audits this invalid credential, which needs no hashing
-            upsertion = ScramCredentialUpsertion(name=user.name)
-        else:
-            build = partial(build_scram_upsertion, user.name, mechanism, password, iterations)
-            upsertion = await page.run_in_executor(build)
-        requests[mechanism] = AlterUserScramCredentialsRequest(upsertions=[upsertion])
-    await _alter_credentials(page, action, user.name, requests)
+    return password
+
+
+def _parse_rights(form: Form, user: str) -> set[Acl]:
+    names = {key: [name for line in form.get_text(key).splitlines() if (name := line.strip())] for key in PRESETS}
+    for key in (key for key in names if len(names[key]) > MAX_NAMES_PER_RIGHT):
+        raise FormError(f"Enter at most {MAX_NAMES_PER_RIGHT} names at a time, or a prefix.", key)
+    return parse_rights(user, names, monitor=bool(form["monitor"]))
 
 
 async def delete_user(page: PageContext) -> PageRenderers | HttpResponse:
-    """Handle /delete-user."""
-    form = await read_form(page)
+    """Handle /delete-user, which shows what would be deleted. The confirmation is valid only for that plan."""
+    form, plan, denial = await read_form(page), None, _find_denial(page)
     if (user := await _find_user(page, form["name"])) is None:
         return _show_missing_user(page)
+    try:
+        with open_operator(page) as operator:
+            plan = await users.plan_deletion(operator, user)
+    except OperationError as refusal:
+        denial = denial or refusal.message
+    digest = await page.run_in_executor(lambda: compute_digest(plan))
 
     async def submit() -> HttpResponse:
+        if plan is None:
+            raise FormError("Nothing was deleted.")
         require_confirmation(form)
-        requests = {
-            mechanism: AlterUserScramCredentialsRequest(
-                deletions=[ScramCredentialDeletion(name=user.name, mechanism=SCRAM_MECHANISMS[mechanism].code)]
-            )
-            for mechanism in user.iterations
-        }
-        await _alter_credentials(page, "delete_user", user.name, requests)
+        if form["confirmation"] != digest:
+            raise FormError("The user has changed since you opened this page. Nothing was deleted.", "confirmation")
+        with open_operator(page) as operator:
+            await users.apply_user_plan(operator, plan)
         return redirect("users")
 
-    return await handle_form(page, form, submit, "delete_user.html", account=user, denial=_find_denial(page))
-
-
-async def _alter_credentials(
-    page: PageContext, action: str, name: str, requests: Mapping[str, AlterUserScramCredentialsRequest]
-) -> None:
-    note = ""
-    for mechanism, request in requests.items():
-        try:
-            details = {"user": name, "mechanism": mechanism}
-            await send_action(page, action, request, lambda response: response.results, details=details)
-        except (FormError, HttpError) as error:
-            raise FormError(f"{note}{mechanism} failed: {error}") from None
-        note += f"The {mechanism} credential was changed. "
+    return await handle_form(
+        page, form, submit, "delete_user.html", account=user, plan=plan, digest=digest, denial=denial
+    )

@@ -11,10 +11,10 @@ import pytest
 
 from odradek.broker.metadata.access import AccessImage
 from odradek.broker.metadata.controller import acls
-from odradek.broker.metadata.controller.acls import AclFilter, find_acls, plan_create_acls, plan_delete_acls
+from odradek.broker.metadata.controller.acls import matches, plan_create_acls, plan_delete_acls
 from odradek.broker.metadata.errors import InvalidRequest, PolicyViolation, UnsupportedVersion
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.security.acl import Acl
+from odradek.broker.security.acl import Acl, AclFilter
 from tests.unit.broker.conftest import Node
 
 EMPTY = MetadataImage("c")
@@ -87,8 +87,7 @@ ACLS = {
 
 def matching_names(**values: object) -> set[str]:
     acl_filter = MATCH_ALL._replace(**values)
-    hits = list(find_acls(make_image(*ACLS.values()), acl_filter))
-    return {name for name, acl in ACLS.items() if acl in hits}
+    return {name for name, acl in ACLS.items() if matches(acl_filter, acl)}
 
 
 def test_filters() -> None:

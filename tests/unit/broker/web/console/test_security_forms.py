@@ -20,10 +20,13 @@ NEW_USER = {"name": "bob", "password": "x", "repeated_password": "x"}
 async def post(handler: PageHandler, form: dict[str, str], *, is_authorized: bool) -> list[Any]:
     page = Mock(run_in_executor=AsyncMock(side_effect=lambda call: call()), components=Mock(security=None))
     page.request = Mock(method="POST", headers={"Content-Type": FORM_CONTENT_TYPE}, body=urlencode(form).encode())
-    page.user.is_authorized.return_value = is_authorized
-    page.client.request = AsyncMock(return_value=Mock(error_code=0, results=[]))
+    page.user.is_authorized.return_value = page.user.authorizer.authorize.return_value = is_authorized
+    page.user.authorizer.copy_with.return_value.authorize.return_value = False
+    requests, response = [], Mock(error_code=0, results=[], resources=[])
+    page.client.request = AsyncMock(return_value=response)
+    page.client.send_change = AsyncMock(side_effect=lambda _, request, *__, **___: requests.append(request) or response)
     await handler(page)
-    return [call.args[0] for call in page.client.request.call_args_list]
+    return [page.client.request.call_args_list[0].args[0]] if is_authorized else requests
 
 
 async def test_one_user_is_found_without_listing_all_users() -> None:

@@ -1,16 +1,17 @@
-"""The console warns of the side effects of a change of ACLs."""
+"""A plan names the side effects of a change of ACLs."""
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from odradek.broker.admin import acls
+from odradek.broker.admin.client import run_blocking
+from odradek.broker.admin.operator import Operator
 from odradek.broker.security.acl import Acl, AclOperation, AclPermissionType, PatternType, ResourceType
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
-from odradek.broker.web.console.actions.acls import find_side_effects
-from odradek.broker.web.server import HttpUser
 from odradek.config.views import AuthorizerConfig
 
 OWN = Acl(
@@ -51,9 +52,15 @@ TOPIC = OWN._replace(resource_type=ResourceType.TOPIC, resource_name="orders")
         ([TOPIC, TOPIC._replace(resource_name="*")], TOPIC, True, []),
     ],
 )
-def test_side_effects(existing: list[Acl], changed: Acl, allows_everyone: bool, expected: list[str]) -> None:
+def test_side_effects(existing, changed, allows_everyone, expected, monkeypatch) -> None:
+    monkeypatch.setattr(acls, "describe_acls", AsyncMock(return_value=existing))
+    monkeypatch.setattr(acls, "is_broker_config_set", AsyncMock(return_value=allows_everyone))
     authorizer = StandardAuthorizer(AuthorizerConfig(frozenset(), allows_everyone), AuditLog(lambda: 0))
-    user, image = HttpUser("User:ann", "192.0.2.1", authorizer), Mock()
-    image.access.acls = dict(enumerate(existing))
-    effects = find_side_effects(user, image, [changed], is_deletion=changed in existing)
-    assert all(phrase in effect for phrase, effect in zip(expected, effects, strict=True))
+    operators = [Operator(Mock(), "User:ann", host="192.0.2.1", authorizer=authorizer)]
+    if changed.host == "*" and expected != ["first ACL"]:  # the command line does not know its address
+        operators.append(Operator(Mock(), "User:ann"))
+    for operator in operators:
+        plan = run_blocking(
+            acls.plan_acl_change(operator, **{"delete" if changed in existing else "create": [changed]})
+        )
+        assert all(phrase in effect for phrase, effect in zip(expected, plan.side_effects, strict=True))
