@@ -56,13 +56,14 @@ class HealthIssue(NamedTuple):
     log_dir: str = ""
     """The directory that a problem of a disk concerns."""
     node_ids: tuple[int, ...] = ()
-    """All brokers that have reported the problem."""
+    """The brokers that have reported the problem, if there are several."""
     effects: tuple[str, ...] = ()
     """The messages of the problems that follow from this one."""
 
-    def name_reporters(self) -> str:
-        """Return text such as "brokers 1, 2"."""
-        return f"broker{'s' * (len(self.node_ids) > 1)} {', '.join(map(str, self.node_ids))}"
+    def name_reporters(self, own_id: int) -> str:
+        """Return text such as "brokers 1, 2" for the console of the broker `own_id`."""
+        node_ids = self.node_ids or (own_id if self.node_id is None else self.node_id,)
+        return f"broker{'s' * (len(node_ids) > 1)} {', '.join(map(str, node_ids))}"
 
 
 class RequestErrorRow(NamedTuple):

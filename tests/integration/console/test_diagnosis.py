@@ -409,9 +409,7 @@ def test_storage_and_certificate_problems_appear_and_clear(open_page: Callable[.
             "lost-0 is damaged and offline: the partition directory is missing",
             "has 2% free space",
             "The certificate of the listener SSL expires in 4 d",
-            "The object store is unavailable",
-            "tiered-0 cannot be copied",
-            "of tiered-0 have waited for up to 31 min...to be uploaded",
+            "The object store is unavailable...tiered-0 cannot be copied...of tiered-0 have waited for up to 31 min",
             ignored=ignored,
         )
         (tmp_path / "unmounted").rename(store)

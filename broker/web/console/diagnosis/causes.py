@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from itertools import chain
 
 from odradek.broker.web.console.diagnosis.problems import Problem
 from odradek.broker.web.console.model import HealthIssue
@@ -37,9 +38,9 @@ MEMBER_PROBLEMS = ("cluster_shrank", "broker_silent")
 SHARED_PROBLEMS = ("database_unavailable", "database_full", "store_unavailable")
 """These have one cause, although each broker may quote another error."""
 
-_CAUSES = {kind: [cause for cause, kinds in EFFECTS.items() if kind.name.lower() in kinds.split()] for kind in Problem}
-_PROBLEMS = {problem.name.lower(): problem for problem in Problem}
-_RANKS = {kind: rank for rank, kind in enumerate(_PROBLEMS)}
+_RANKS = {problem.name.lower(): rank for rank, problem in enumerate(Problem)}
+_CAUSES = {kind: [cause for cause, kinds in EFFECTS.items() if kind in kinds.split()] for kind in _RANKS}
+_DEFAULT_CAUSES = {problem.name.lower(): problem.value.cause for problem in Problem}
 
 
 def group_by_cause(issues: Iterable[HealthIssue], node_id: int) -> tuple[list[HealthIssue], list[HealthIssue]]:
@@ -54,34 +55,29 @@ def group_by_cause(issues: Iterable[HealthIssue], node_id: int) -> tuple[list[He
     """
     ordered = sorted(issues, key=lambda each: (_RANKS.get(each.kind, len(_RANKS)), not each.cause))
     candidates = [each for each in ordered if each.kind in EFFECTS]
-    problems: dict[object, HealthIssue] = {}
-    reporters, messages = defaultdict[object, set[int]](set), defaultdict[object, dict[str, None]](dict)
-    effects = []
+    reports, related = defaultdict[object, list[HealthIssue]](list), defaultdict[object, list[HealthIssue]](list)
     for issue in ordered:
         root = issue
-        while cause := _find_cause(root, candidates):
+        while candidates and (cause := _find_cause(root, candidates)):
             root = cause
-        key = root.kind if root.kind in SHARED_PROBLEMS else root._replace(node_id=None, age_seconds=0)
-        if root is issue:
-            problems.setdefault(key, issue)
-            reporters[key].add(node_id if issue.node_id is None else issue.node_id)
-        else:
-            effects.append(issue)
-            messages[key][issue.message] = None
-    merged = [
-        issue._replace(node_ids=tuple(sorted(reporters[key])), effects=_abbreviate([*messages.get(key, ())]))
-        for key, issue in problems.items()
-    ]
-    return sorted(merged, key=lambda each: (each.level is not HealthLevel.ERROR, not each.effects)), effects
+        subject = root.kind, root.message, root.evidence, root.command, root.topic, root.group_id, root.transactional_id
+        (reports if root is issue else related)[root.kind if root.kind in SHARED_PROBLEMS else subject].append(issue)
+    problems = []
+    for key, (issue, *others) in reports.items():
+        if others:
+            node_ids = {node_id if each.node_id is None else each.node_id for each in (issue, *others)}
+            issue = issue._replace(node_ids=tuple(sorted(node_ids)))
+        problems.append(issue._replace(effects=_list_messages(related[key])) if key in related else issue)
+    problems.sort(key=lambda each: (each.level is not HealthLevel.ERROR, not each.effects))
+    return problems, [*chain(*related.values())]
 
 
 def _find_cause(issue: HealthIssue, candidates: list[HealthIssue]) -> HealthIssue | None:
-    problem = _PROBLEMS.get(issue.kind)
-    if problem is None or issue.cause != problem.value.cause:  # the check has found another cause
+    if not _CAUSES.get(issue.kind) or issue.cause != _DEFAULT_CAUSES[issue.kind]:  # the check has found another cause
         return None
     causes = (
         each
-        for kind in _CAUSES[problem]
+        for kind in _CAUSES[issue.kind]
         for each in candidates
         if each.kind == kind
         and (each.node_id == issue.node_id or kind in MEMBER_PROBLEMS)
@@ -90,6 +86,7 @@ def _find_cause(issue: HealthIssue, candidates: list[HealthIssue]) -> HealthIssu
     return next(causes, None)
 
 
-def _abbreviate(messages: list[str]) -> tuple[str, ...]:
+def _list_messages(issues: list[HealthIssue]) -> tuple[str, ...]:
+    messages = [*dict.fromkeys(each.message for each in issues)]
     count = len(messages) - MAX_LISTED_EFFECTS
     return (*messages[:MAX_LISTED_EFFECTS], f"And {count:,} more.") if count > 0 else tuple(messages)

@@ -86,7 +86,7 @@ def list_problems(overview: Overview) -> Iterator[Check]:
         )
     for issue in listed:
         if issue.kind not in CHECKED_PROBLEMS or issue.node_id is not None:
-            source = f" (reported by {issue.name_reporters()})" if info.is_clustered else ""
+            source = f" (reported by {issue.name_reporters(info.node_id)})" if info.is_clustered else ""
             yield Check(PROBLEM, issue.level, issue.message + source, f"{issue.next_step} {issue.command}".strip())
 
 
