@@ -11,6 +11,8 @@ import sys
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 
+from odradek.broker.admin.errors import OperationError
+from odradek.broker.admin.parsing import parse_time_ms
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.offsets import list_offsets
@@ -89,7 +91,7 @@ def _build_parser() -> CommandParser:
         "--time",
         default="latest",
         metavar="TIME",
-        help=f"timestamp in epoch milliseconds, or one of "
+        help=f"epoch milliseconds, an ISO 8601 time (UTC), or one of "
         f"{', '.join(f'{name} ({number})' for name, number in SPECIAL_TIMESTAMPS.items())}",
     )
     add("--exclude-internal-topics", action="store_true", help="exclude internal topics")
@@ -100,12 +102,13 @@ def _build_parser() -> CommandParser:
 def _parse_timestamp(text: str) -> int:
     try:
         return SPECIAL_TIMESTAMPS[text] if text in SPECIAL_TIMESTAMPS else int(text)
-    except ValueError as error:
+    except ValueError:
+        pass  # as in Kafka, every number is milliseconds
+    try:
+        return parse_time_ms(text)
+    except OperationError as error:
         names = ", ".join(f"{number} or {name}" for name, number in SPECIAL_TIMESTAMPS.items())
         raise CommandError(f"Malformed time argument {text}: expected {names}, or a timestamp") from error
-
-
-# --- partition filters
 
 
 def _build_partition_filter(options: Namespace) -> PartitionFilter:

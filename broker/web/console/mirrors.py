@@ -6,8 +6,8 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from odradek.broker.admin.errors import describe_error
 from odradek.broker.monitoring.mirrors import MirrorProgress
-from odradek.broker.web.console.actions.forms import describe_error
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import ListQuery, ResultPage, SortKey, paginate, parse_list_query
