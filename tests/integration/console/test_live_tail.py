@@ -119,6 +119,7 @@ def test_shown_and_skipped_records_add_up(deployment: Deployment, user_page: Pag
     first_skipped = {row["value"]["text"] for row in get_json(page, gaps[-1][1])["rows"]}
     assert first_skipped and first_skipped.isdisjoint(seen)
     page.locator("#skipped-records a").click()
+    expect(page.locator("#gap")).to_be_visible()
     expect(page.locator(".record-value code").first).to_have_text(re.compile("|".join(first_skipped)))
 
 
@@ -129,7 +130,7 @@ def test_links_lead_to_exactly_the_skipped_records(deployment: Deployment, user_
     page.locator("#pause").click()
     expect(page.locator("#live-state")).to_have_text("paused")
     url, values = get_json(page, "?start=live")["next_url"], []
-    with deployment.connect() as client:
+    with deployment.leader_of(topic).connect() if partition_count > 2 else deployment.connect() as client:
         for partition in range(partition_count):
             chunk = [f"{partition}-{number}" for number in range(1 + MAX_ROWS // partition_count)]
             client.append(topic, batches.from_values(*chunk, timestamp=now_ms()), partition)

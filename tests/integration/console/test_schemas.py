@@ -5,10 +5,12 @@ from __future__ import annotations
 import html
 import json
 import re
+import subprocess
 import socket
 from collections.abc import Iterator
 from contextlib import closing
 from io import BytesIO
+from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import quote, urlencode
@@ -21,6 +23,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from odradek.broker.client.record_json import record_from_json
 from odradek.broker.security.acl import TOPIC_READ, TOPIC_WRITE
+from odradek.broker.web.console.formatting import NO_VALUE
 from tests.integration.console.deployments import USER, Deployment, secure
 from tests.integration.console.dom_queries import OVERFLOWING
 from tests.integration.console.test_browser import PHONE, check_text_contrast_in_light_and_dark_mode
@@ -29,6 +32,7 @@ from tests.support.clients.http_client import decode_page
 from tests.support.clients.raw_client import eventually
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
+from tests.support.services import java
 
 MARKUP = "</code><script>document.title='hacked'</script>"
 CUSTOMER = {"type": "record", "name": "Customer", "fields": [{"name": "name", "type": "string"}]}
@@ -157,6 +161,27 @@ def test_records_are_decoded_and_searched(site: Site) -> None:
         page = site.search("orders", **params)
         assert ([row["offset"] for row in page["rows"]], page["unsearched_reason"]) == (offsets, ""), params
     assert MARKUP in site.get("/topics/orders/record", partition=0, offset=8)
+
+
+@pytest.mark.jvm
+def test_records_from_the_java_serializer(built_in: Site, browser: Browser, tmp_path: Path) -> None:
+    topic, classpath_file = "orders.java", tmp_path / "classpath"
+    files = (java.FLINK_CLASSPATH_FILE, java.REGISTRY_CLASSPATH_FILE)
+    classpath_file.write_text(":".join(file.read_text().strip() for file in files))
+    source = Path(__file__).parents[2] / "support/jvm/registry/AvroRecords.java"
+    arguments = built_in.bootstrap, built_in.registry_url, "admin:secret", topic
+    with built_in.connect() as client:
+        client.create_topic(topic)
+    with browser.new_context(base_url=built_in.url, extra_http_headers=built_in.login_headers()) as context:
+        page = context.new_page()
+        page.goto(f"/topics/{topic}/records?start=live&field=total>10&columns=id,note,total")
+        command = java.program_command(source, *arguments, classpath_file=classpath_file)
+        subprocess.run(command, check=True, timeout=java.TIMEOUT_S)
+        expect(page.locator(".record-cell")).to_have_text(["2", NO_VALUE, "29.95", "1", "Zoë", "19.95"])
+        page.get_by_role("link", name="1", exact=True).click()
+        value = json.loads(page.locator("#value pre").inner_text())
+    assert float(value.pop("total")) == 19.95
+    assert value == {"id": 1, "note": "Zoë", "status": "PAID", "tags": ["a", "b"], "counts": {"items": 2}}
 
 
 def test_schema_in_a_header_is_used_like_a_prefix(site: Site) -> None:

@@ -92,6 +92,8 @@ class RecordList(NamedTuple):
     """Whether the cursor had expired."""
     unsearched_reason: str = ""
     """Why the search may have missed records whose contents it could not decode."""
+    is_gap: bool = False
+    """Whether the list is limited to the offsets that a live tail has skipped."""
     tail: TailView | None = None
     """Set in a live tail, whose `rows` are those since the previous poll."""
 
@@ -261,6 +263,7 @@ class RecordBrowser:
         self, topic: _Topic, query: RecordQuery, delivery_watermarks: dict[int, int], ranges: Mapping[int, range]
     ) -> str:
         state = topic.create_scan(query, len(ranges))
+        state.is_gap = True
         state.ranges = {partition: OffsetRange(each.start, each.stop, window=1) for partition, each in ranges.items()}
         state.offset_count, state.delivery_watermarks = sum(map(len, ranges.values())), delivery_watermarks
         return query.url(cursor=self._cursors.add(topic.get_cursor_owner(query), state))
@@ -384,6 +387,7 @@ def _build_list(state: ScanState, next_url: str | None, *, has_restarted: bool) 
         errors=sorted(state.errors.items())[:MAX_SHOWN_ERRORS],
         error_count=len(state.errors),
         has_restarted=has_restarted,
+        is_gap=state.is_gap,
         unsearched_reason=state.unsearched_reason,
     )
 

@@ -147,6 +147,8 @@ class ScanState:
     matches: list[Match] = field(default_factory=list)
     """The best candidates for the page, in order."""
     is_page_complete: bool = False
+    is_gap: bool = False
+    """Whether the ranges are those that a live tail has skipped."""
     horizon_ms: int = 2**63 - 1
     """Later timestamps are in the future, and do not affect the order of other records."""
     finds_late_records: bool = False
