@@ -5,8 +5,8 @@ from __future__ import annotations
 import html
 import json
 import re
-import subprocess
 import socket
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from io import BytesIO

@@ -34,7 +34,7 @@ ROWS_PER_SECOND = 500
 MAX_ROWS = 2_000
 """The limit for one poll, and the number of rows that the browser keeps."""
 SCAN_TIME_S = 5.0
-HEADER_TIME_S, HEADER_BYTES = 1.0, 32 << 20
+HEADER_TIME_S, HEADER_BYTES = 2.0, 32 << 20
 """The limits for counting the skipped records, and again for updating marks."""
 _UNSETTLED_MARKS = frozenset(("open", "unstable", "pending"))
 
