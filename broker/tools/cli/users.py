@@ -97,7 +97,10 @@ def run(arguments: Sequence[str]) -> int:
             "set-password": command.set_password,
             "update-files": command.update_files,
         }
-        actions[action]()
+        try:
+            actions[action]()
+        except OperationError as error:  # it may quote the names in any ACL
+            raise CommandError(to_printable(error.message)) from None
     return 0
 
 

@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 
 from tests.integration.console.data_operations import fill
 from tests.integration.console.operation_case import Case, Scene
+from tests.integration.console.test_acls_and_users import list_working_mechanisms
 from tests.support.clients import cli
 from tests.support.clients.raw_client import eventually
 
@@ -100,6 +101,14 @@ CASES = [
         fill("/delete-user?name={name}", ("Delete user", {})),
         describe_leftovers,
         (False, set(), []),
+    ),
+    Case(
+        "a new password replaces the old one for every mechanism",
+        given(ADD_PASSWORD.replace("512", "256"), ADD_PASSWORD, ADD_ACL),
+        f"users set-password {{name}} {OUTPUT}",
+        fill("/user?name={name}", ("Change password", PASSWORD)),
+        lambda scene: (*describe(scene), list_working_mechanisms(scene.deployment, scene.name, "old")),
+        (True, READ, []),
     ),
     Case(
         "grant a right",

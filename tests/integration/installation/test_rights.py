@@ -87,6 +87,7 @@ def test_a_change_that_would_have_no_effect_is_refused(server: Server) -> None:
         ("grant wide", "--consume"),
     ):
         assert reason in expect_refusal(server, f"users {command}"), command
+    assert "\x1b" not in expect_refusal(server, "users revoke wide --group a\x1b[2J")
     narrowed = server.run("users", "revoke", "wide", "--consume", "a.*")
     assert not narrowed.code and "topic a.b: Read" in narrowed.err
     assert "super.users" in run(server, "users revoke admin --consume a.b")
