@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 from urllib.parse import urlencode
@@ -10,8 +10,7 @@ from urllib.parse import urlencode
 from tornado.httputil import HTTPInputError, parse_body_arguments
 
 from odradek.broker.admin.client import Topic
-from odradek.broker.admin.errors import RECREATED_TOPIC, OperationError, check_results
-from odradek.broker.admin.errors import describe_error as describe_error
+from odradek.broker.admin.errors import RECREATED_TOPIC, OperationError, describe_error
 from odradek.broker.admin.parsing import parse_integer, parse_time_ms
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.runtime.names import shorten_name
@@ -101,35 +100,6 @@ async def handle_form(
         except HttpError as failure:
             error, status = FormError(f"The request failed: {failure}."), failure.status
     return page.page(template, name=page.name, form=form, error=error, **variables)._replace(status=status)
-
-
-async def send_action(
-    page: PageContext,
-    action: str,
-    request: Any,
-    get_results: Callable[[Any], Iterable[Any]],
-    *,
-    details: Mapping[str, str],
-    node_id: int | None = None,
-) -> Any:
-    """Send the request that performs an action, and log and count its result.
-
-    Args:
-        action: The action's name in the log and metrics.
-        get_results: Returns the parts of the response that have an error code.
-        details: Fields for the log. They must not contain record contents.
-        node_id: The broker to send the request to; None for this one, which also denies and audits a forbidden action.
-
-    Returns:
-        The response, which has no errors.
-
-    Raises:
-        FormError: The response has an error, or there was no response.
-        QuotaExceeded: The request was not sent.
-    """
-    response = await page.client.send_change(action, request, get_results, details=details, node_id=node_id)
-    check_results(get_results(response))
-    return response
 
 
 async def send_lookup(page: PageContext, request: Any, permission: Permission) -> Any:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from odradek._json import parse_json
+from odradek.broker.admin.errors import check_results
 from odradek.broker.client.record_filter import KEY_TYPE_SIZES, parse_binary_key
 from odradek.broker.client.record_json import headers_from_json
 from odradek.broker.client.requests import build_produce, parse_produce
@@ -28,7 +29,6 @@ from odradek.broker.web.console.actions.forms import (
     read_form,
     redirect,
     require_topic,
-    send_action,
 )
 from odradek.broker.web.console.actions.resend import hash_key, read_fields
 from odradek.broker.web.console.actions.topics import find_read_only_reason
@@ -64,14 +64,14 @@ async def produce_record(page: PageContext, browser: RecordBrowser) -> PageRende
             _check_retained(page, now_ms - form.get_time_ms("timestamp"))
         encoded = await _encode_with_schemas(page, form, find_source) if may_write else {}
         partition, batch = await page.run_in_executor(partial(build_record, form, topic, now_ms, encoded))
-        response = await send_action(
-            page,
+        response = await page.client.send_change(
             "produce",
             build_produce(topic.name, {partition: batch}, timeout_ms=REQUEST_TIMEOUT_MS, topic_id=topic.topic_id),
             parse_produce,
             details={"topic": topic.name, "partition": str(partition)},
             node_id=page.client.find_leader(topic.name, partition) if may_write else None,
         )
+        check_results(parse_produce(response))
         offset = parse_produce(response)[0].base_offset
         return redirect("topics", topic.name, "produce", produced_partition=partition, produced_offset=offset)
 
