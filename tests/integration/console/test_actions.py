@@ -139,6 +139,8 @@ def test_reset_commits_the_preview(deployment: Deployment, user_page: Page) -> N
             page.get_by_role("link", name="Reset offsets").click()
             assert preview(2, strategy="shift", value="-1") == [str(end - 1), "2"]
         assert preview(1, topic=topic, partitions="1") == ["3"]
+        page.fill("#value", "-2")
+        expect(page.get_by_role("button", name="Apply")).to_have_count(0)
 
 
 def test_reset_to_a_time_can_select_a_scheduled_record(deployment: Deployment, user_page: Page) -> None:

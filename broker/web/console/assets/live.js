@@ -14,6 +14,11 @@
   });
 })();
 
+// An edit withdraws a preview. Without this script, the broker refuses to apply it.
+addEventListener("input", (event) => {
+  if (event.target.closest("#inputs")) document.getElementById("planned")?.remove();
+});
+
 // Shows the times below an element in UTC or in the browser's zone. A local time includes its offset, so it can be pasted
 // into a form. A relative time, such as "5 min ago", has the absolute time in its title.
 const applyTimeZone = (() => {
