@@ -273,7 +273,7 @@ class _Interpreter(TreeInterpreter):
             rights = [text, meaning] if is_null or meaning not in (None, text) else [text]
             if len(right_node["children"]) == 4:
                 phrase, condition = (self.visit(child, value) for child in right_node["children"][2:])
-                rights = [phrase] if self._is_false(condition) else [phrase, *rights]
+                rights = [phrase, *rights] if is_true(condition) else [phrase]
         lefts = [left, *left] if isinstance(left, list) else [left]
         self.charge_size(rights[-1])
         for right in rights if operator in ("eq", "ne") else rights[-1:]:
@@ -318,6 +318,11 @@ class _Interpreter(TreeInterpreter):
             return Functions().call_function(name, arguments)
         except (JMESPathError, TypeError, ValueError, ArithmeticError):
             return None
+
+
+def is_true(result: Any) -> bool:
+    """Return whether the result of an expression counts as true. In JMESPath, 0 does."""
+    return result is not False and result not in (None, "", [], {})
 
 
 def _to_number(value: Any) -> Any:

@@ -10,7 +10,7 @@ from typing import Any
 from uuid import UUID
 
 from odradek._json import parse_number, serialize_json
-from odradek.broker.client.expressions import MAX_LENGTH, Expression, InvalidExpression, WorkLimitExceeded
+from odradek.broker.client.expressions import MAX_LENGTH, Expression, InvalidExpression, WorkLimitExceeded, is_true
 from odradek.protocol.records.schema_id import remove_schema_id
 
 MAX_INLINE_STEPS = 5_000
@@ -100,7 +100,7 @@ class ContentFilter:
             result = self.field.evaluate(document, MAX_INLINE_STEPS + (0 if is_inline else len(data)))
         except WorkLimitExceeded:
             return None
-        return result is not False and result not in (None, "", [], {})
+        return is_true(result)
 
     def _may_have_operand(self, data: bytes) -> bool:
         """Return False if a filter such as `id=42` cannot match, which is much faster than parsing the data."""
