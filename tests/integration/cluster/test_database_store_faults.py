@@ -201,12 +201,21 @@ def test_the_sweep_removes_abandoned_uploads_and_objects_with_an_unknown_outcome
 
 
 def test_autovacuum_makes_deleted_space_reusable(servers: ExitStack, cluster_factory: ClusterFactory) -> None:
-    """Each round deletes an eighth of the data, which is too little for PostgreSQL's default thresholds."""
+    """Each round deletes an eighth of the data, which is too little for PostgreSQL's default thresholds.
+
+    A second copy of the data would also need space. The records are therefore too large for a merge, and are sent one
+    at a time, so that they do not pass through a WAL object.
+    """
     postgres = servers.enter_context(run_postgres({"autovacuum_naptime": "1s"}))
-    cluster = cluster_factory(PROPERTIES, size=1, postgres=postgres)
+    cluster = cluster_factory(PROPERTIES | {"message.max.bytes": str(2 * MIB)}, size=1, postgres=postgres)
     round_bytes, kept = 4 * MIB, Load(cluster, "kept")
-    kept.send(7 * 64)
-    kept.flush()
+
+    def write(load: Load, size_bytes: int) -> None:
+        for _ in range(size_bytes // MIB):
+            load.send(1, MIB)
+            load.flush()
+
+    write(kept, 7 * round_bytes)
     wait_for_offload(cluster)
     toast = """
         FROM pg_stat_all_tables WHERE relid = (SELECT reltoastrelid FROM pg_class WHERE relname = 'object_parts')
@@ -218,9 +227,7 @@ def test_autovacuum_makes_deleted_space_reusable(servers: ExitStack, cluster_fac
     def write_and_delete(topic: str) -> int:
         """Return the size of the table before the deletion."""
         deleted_count = query_number(cluster, f"SELECT n_tup_del {toast}")
-        load = Load(cluster, topic)
-        load.send(64)
-        load.flush()
+        write(Load(cluster, topic), round_bytes)
         wait_until(f"SELECT sum(size) >= {8 * round_bytes} FROM odradek.segments")
         table_bytes = query_number(cluster, "SELECT pg_total_relation_size('odradek.object_parts')")
         with cluster.connect() as client:

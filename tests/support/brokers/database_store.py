@@ -38,7 +38,7 @@ class Load:
         cluster.create_topic(topic, partition_count, **configs)
         self._partitions = [(topic, index) for index in range(partition_count)]
         config = {"enable.idempotence": True, "message.timeout.ms": 0, "reconnect.backoff.max.ms": 500, "log_level": 0}
-        self._producer = Producer({"bootstrap.servers": cluster.bootstrap, **config})
+        self._producer = Producer({"bootstrap.servers": cluster.bootstrap, "message.max.bytes": 2 * MIB, **config})
         self._sent_count = 0
         self.acknowledged: dict[tuple[int, int], bytes] = {}  # by partition and offset
         self._errors: list[KafkaError] = []
