@@ -4,23 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
 from urllib.parse import urlencode
 
 from tornado.httputil import HTTPInputError, parse_body_arguments
 
 from odradek.broker.admin.client import Topic
-from odradek.broker.admin.errors import RECREATED_TOPIC, OperationError, describe_error
+from odradek.broker.admin.errors import RECREATED_TOPIC, OperationError
 from odradek.broker.admin.parsing import parse_integer, parse_time_ms
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.runtime.names import shorten_name
-from odradek.broker.security.acl import CLUSTER_RESOURCE_NAME, TOPIC_DESCRIBE, AclOperation, Permission, ResourceType
-from odradek.broker.web.console.client import UNAVAILABLE
+from odradek.broker.security.acl import TOPIC_DESCRIBE, AclOperation, Permission, ResourceType
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import encode_path_segment
-from odradek.broker.web.policy import FORBIDDEN, NO_DATA_ACCESS_REASON
+from odradek.broker.web.policy import NO_DATA_ACCESS_REASON
 from odradek.broker.web.server import HttpError, HttpResponse, text_response
-from odradek.protocol.errors import ErrorCode
 
 FORM_CONTENT_TYPE = "application/x-www-form-urlencoded"
 REQUEST_TIMEOUT_MS = 10_000
@@ -100,16 +97,6 @@ async def handle_form(
         except HttpError as failure:
             error, status = FormError(f"The request failed: {failure}."), failure.status
     return page.page(template, name=page.name, form=form, error=error, **variables)._replace(status=status)
-
-
-async def send_lookup(page: PageContext, request: Any, permission: Permission) -> Any:
-    """Send a request that changes nothing and needs a `permission` on the cluster. Raises HttpError (403 or 503)."""
-    response = await page.client.request(request)
-    if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
-        raise HttpError(FORBIDDEN, _describe_missing_permission(page, permission, CLUSTER_RESOURCE_NAME))
-    if response.error_code:
-        raise HttpError(UNAVAILABLE, describe_error(response.error_code, response.error_message))
-    return response
 
 
 def find_denial(page: PageContext, permission: Permission, name: str) -> str:
