@@ -62,7 +62,8 @@ def test_only_the_previewed_records_are_deleted(deployment: Deployment, user_pag
         assert post(page, deployment, path, confirmation=topic, topic_id=topic_id, plan="0_0_-1_3") == 400
         assert post(page, deployment, path, confirmation=topic, topic_id="00" * 16, plan="0_0_1_3") == 422
         assert list_start_offsets(client, topic) == [0, 0]
-        submit(page, "Delete 6 records", confirmation=topic)
+        page.fill("#confirmation", topic)
+        page.press("#confirmation", "Enter")
         expect(page).to_have_url(f"/topics/{topic}")
         assert list_start_offsets(client, topic) == [3, 3]
 
