@@ -81,7 +81,10 @@ MATCH_WEIGHT, POSSIBLE_MATCH_WEIGHT = MAX_CANDIDATE_WEIGHT // PAGE_SIZE, 400
 MAX_EMPTY_FETCHES = 3
 EMPTY_FETCH_BACKOFF_S = 0.02
 LATE_MS, SEARCH_LATE_MS = 1_000, 60_000
-"""A fetch that goes back further in time is checked for late records. The check costs as much as a search's fetch."""
+"""A fetch that goes back further in time is checked for late records.
+
+The check costs more than a fetch, so a search also requires twice the step of its previous fetch.
+"""
 _BEFORE_ALL_TIMES = -(2**65)
 _RANK = attrgetter("rank")
 _MARK_BY_CONTROL_TYPE: dict[int, str] = {ControlRecordType.COMMIT: "commit", ControlRecordType.ABORT: "abort"}
@@ -246,6 +249,7 @@ class RecordScanner:
         self._deadline_s = self._time_slice_end_s = 0.0
         self._bytes_read = 0
         self._match_weight = MATCH_WEIGHT * PAGE_SIZE // max(state.page_size, PAGE_SIZE)
+        self._spans_ms: dict[int, int] = {}  # by partition, how far the previous fetch went back
         self._newest_offsets: dict[int, int] | None = None
         self._reached: dict[int, tuple[int, int]] = {}  # by partition, a timestamp and the offset that reached it
 
@@ -392,7 +396,12 @@ class RecordScanner:
         if offset < header.base_offset:
             return reached_ms
         high_ms = min(-self._ranges[partition].time_rank, self._state.horizon_ms)
-        low_ms = _get_first_timestamp(header) + (SEARCH_LATE_MS if self._filter.is_search else LATE_MS)
+        first_ms = _get_first_timestamp(header)
+        low_ms = first_ms + LATE_MS
+        if self._filter.is_search:
+            low_ms = first_ms + max(SEARCH_LATE_MS, 2 * self._spans_ms.get(partition, 0))
+            is_first_fetch = self._ranges[partition].time_rank == _BEFORE_ALL_TIMES
+            self._spans_ms[partition] = 0 if is_first_fetch else high_ms - first_ms
         if not 0 <= low_ms < high_ms or header.base_offset == 0:
             return _BEFORE_ALL_TIMES
         if self._newest_offsets is None:  # saves a lookup for each idle partition
@@ -412,6 +421,7 @@ class RecordScanner:
 
         if not await is_reached(low_ms):
             return _BEFORE_ALL_TIMES
+        self._spans_ms.pop(partition, None)
         if await is_reached(self._state.horizon_ms):  # a future timestamp conceals the others from lookups
             self._reached[partition] = _BEFORE_ALL_TIMES, self._reached[partition][1]
             return _BEFORE_ALL_TIMES
