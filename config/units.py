@@ -11,8 +11,9 @@ _SIZE_KEY = r"\bbytes\b|(byte_rate|throttled\.rate|buffer\.memory|(batch|buffer|
 
 
 def parse_short_duration_ms(text: str) -> int | None:
-    """Parse a duration such as `7d`, `1h30m` or `1 h 30 min`. Return None for any other text."""
-    text = re.sub(r"(?<=[a-z])\s+|\s+(?=[a-z])", "", text).replace("min", "m")
+    """Parse a duration such as `7d`, `1h30m`, `1 h 30 min` or `5 hours`. Return None for any other text."""
+    text = re.sub(r"(second|sec|minute|min|hour|day|week)s?", lambda word: word[0][0], text)
+    text = re.sub(r"(?<=[a-z])\s+|\s+(?=[a-z])", "", text)
     if not re.fullmatch(f"({_DURATION_PART})+", text):
         return None
     return sum(int(count) * _MS_BY_UNIT[unit] for count, unit in re.findall(_DURATION_PART, text))

@@ -104,7 +104,7 @@ class SessionHandler(RouteHandler):
         return body[: field.start()] + body[field.end() :] if field else body
 
     async def _log_in(self) -> None:
-        user, password = (self._login_fields.get(name, "") for name in ("user", "password"))
+        user, password = self._login_fields.get("user", "").strip(), self._login_fields.get("password", "")
         async with self._connection.hold_slot(self.application.logins):
             session = await self._gate.start_session(user, password, self._connection.peer)
         self.set_cookie(self._gate.session_cookie_name, session, max_age=SESSION_LIFETIME_S)

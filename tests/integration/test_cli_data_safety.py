@@ -332,6 +332,11 @@ def test_mistake_for_one_group_changes_no_group(tmp_path: Path, unique: str, sec
     assert unique not in run("groups list").out
 
 
+def test_reset_of_an_unknown_group_or_past_the_last_record_is_reported():
+    result = run("groups reset-offsets biling --topic orders --to-datetime 2090-01-01 --dry-run")
+    assert "'biling' has no offsets" in result.err and "no record since" in result.out
+
+
 def test_line_with_a_mistyped_group_is_reported(tmp_path: Path):
     command = f"groups reset-offsets billing --from-file {(path := tmp_path / 'offsets.csv')} --dry-run"
     path.write_text("billing,orders,0,3\nbilling ,orders,1,4\n")

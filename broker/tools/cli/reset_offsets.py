@@ -139,9 +139,12 @@ class OffsetResetPlanner:
         else:
             resets = dict.fromkeys(resolve_partitions(self._admin.cluster, options.topic), self._reset)
         plan = run_blocking(plan_offset_reset(self._admin, group, resets))
+        if options.is_short_form and self._reset is not None and not group.offsets:
+            print_warning(f"the group {group_id!r} has no offsets yet; if you meant an existing group, check the name")
         for tp, _, offset, requested, _ in plan.changes:
             if requested is None:
-                warning = f"Partition {tp.partition} from topic {tp.topic} is empty"
+                reason = "has no record since that time" if options.is_short_form else "is empty"  # Kafka's message
+                warning = f"Partition {tp.partition} from topic {tp.topic} {reason}"
                 stream = sys.stderr if options.json or options.export else sys.stdout
                 print(f"\nWarn: {warning}. Falling back to latest known offset.", file=stream)
             elif requested != offset:

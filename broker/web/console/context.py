@@ -16,6 +16,13 @@ from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse, Http
 ROW_BYTES = 250
 MIN_COUNTED_ROWS = 500
 """Shorter lists are free, so that a small page is available even when response memory is exhausted."""
+_NOTICES = {
+    "deleted=group": "The group has been deleted.",
+    "deleted=records": "The records have been deleted.",
+    "deleted=topic": "The topic has been deleted.",
+    "deleted=user": "The user has been deleted.",
+}
+"""Confirms a deletion on the page that follows it, by that page's query."""
 
 
 class PageRenderers(NamedTuple):
@@ -70,6 +77,7 @@ class PageContext(NamedTuple):
             has_mirrors=manager is not None and bool(manager.mirrors),
             has_schema_registry=self.components.schemas is not None,
             has_security=self.components.security is not None,
+            notice=_NOTICES.get(self.request.query, ""),
             has_session=self.user.has_session,
             **variables,
         )

@@ -101,5 +101,6 @@ ENVIRONMENT.globals.update(
     has_schema_registry=False,
     has_security=False,
     has_session=False,
+    notice="",
     pagination=pagination,
 )

@@ -78,7 +78,8 @@ def test_create_configure_produce_and_delete(deployment: Deployment, user_page: 
     submit(page, "Delete topic", confirmation="other")
     expect(page.get_by_role("alert")).to_contain_text("does not match")
     submit(page, "Delete topic", confirmation=topic)
-    expect(page).to_have_url("/topics")
+    expect(page).to_have_url("/topics?deleted=topic")
+    expect(page.locator("#notice")).to_contain_text("deleted")
     with deployment.connect() as client:
         assert topic not in client.topic_names()
     principal = "User:alice" if deployment.is_secured else "User:ANONYMOUS"

@@ -64,7 +64,7 @@ def test_only_the_previewed_records_are_deleted(deployment: Deployment, user_pag
         assert list_start_offsets(client, topic) == [0, 0]
         page.fill("#confirmation", topic)
         page.press("#confirmation", "Enter")
-        expect(page).to_have_url(f"/topics/{topic}")
+        expect(page).to_have_url(f"/topics/{topic}?deleted=records")
         assert list_start_offsets(client, topic) == [3, 3]
 
 

@@ -24,6 +24,6 @@ async def delete_group(page: PageContext) -> PageRenderers | HttpResponse:
     async def submit() -> HttpResponse:
         require_confirmation(form)
         await groups.delete_group(page.client, page.name)
-        return redirect("groups")
+        return redirect("groups", deleted="group")
 
     return await handle_form(page, form, submit, "delete_group.html", group=detail.group, denial=denial)

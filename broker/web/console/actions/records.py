@@ -65,7 +65,7 @@ async def delete_records(page: PageContext) -> PageRenderers | HttpResponse:
             raise FormError("The name does not match. Nothing was deleted.", "confirmation")
         check_topic_id(form, topic.topic_id)
         await records.apply_record_deletion(page.client, plan)
-        return redirect("topics", page.name)
+        return redirect("topics", page.name, deleted="records")
 
     return await handle_form(
         page,

@@ -101,6 +101,6 @@ async def delete_topic(page: PageContext) -> PageRenderers | HttpResponse:
         if form.get_text("confirmation") != topic.name:
             raise FormError("The name does not match. Nothing was deleted.", "confirmation")
         await operations.apply_topic_deletion(page.client, plan)
-        return redirect("topics")
+        return redirect("topics", deleted="topic")
 
     return await handle_form(page, form, submit, "delete_topic.html", topic=topic, plan=plan, denial=denial)

@@ -209,7 +209,7 @@ async def delete_user(page: PageContext) -> PageRenderers | HttpResponse:
             raise FormError("The user has changed since you opened this page. Nothing was deleted.", "confirmation")
         with open_operator(page) as operator:
             await users.apply_user_plan(operator, plan)
-        return redirect("users")
+        return redirect("users", deleted="user")
 
     return await handle_form(
         page, form, submit, "delete_user.html", account=user, plan=plan, digest=digest, denial=denial

@@ -85,7 +85,8 @@ def is_expected(row: RequestErrorRow, *, topic_exists: bool) -> bool:
         return False
     if row.error == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION.name:
         return topic_exists and row.api in _TOPIC_LOOKUP_APIS
-    return row.is_transient or row.error == ErrorCode.TOPIC_ALREADY_EXISTS.name
+    # Before a user is created, the lookup of its credentials gets RESOURCE_NOT_FOUND.
+    return row.is_transient or row.error in (ErrorCode.TOPIC_ALREADY_EXISTS.name, ErrorCode.RESOURCE_NOT_FOUND.name)
 
 
 def select_shown_errors(rows: Iterable[RequestErrorRow]) -> tuple[RequestErrorRow, ...]:

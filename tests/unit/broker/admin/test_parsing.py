@@ -86,6 +86,13 @@ def test_invalid_offset_is_rejected(text: str):
         parse_offset(text)
 
 
+@pytest.mark.parametrize(
+    ("text", "age_s"), [("5 hours ago", 18_000), ("1 day 2 mins", 86_520), ("1 Week ago", 604_800)]
+)
+def test_age_can_be_written_in_words(text: str, age_s: int):
+    assert parse_time_ms(text, now_ms=NOW_MS) == NOW_MS - age_s * 1000
+
+
 def test_printed_values_can_be_pasted_back():
     for offset in (0, 999, 1500, 2**63 - 1):
         assert parse_offset(formatting.format_count(offset)) == offset
