@@ -45,13 +45,15 @@ _PADDED_NUMBER = re.compile(r"0[0-9]{1,99}")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d[-+:.\dZ ]{1,30})?")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _PATH = re.compile(r"[A-Za-z_]\w*(?:\.[A-Za-z_]\w*|\[-?\d+\])*", re.ASCII)
-_NEGATED_FIELD = re.compile(r"""(?:\bnot\s|!)\s*+(?:"[^"]*"|[^\s()"])++\s*$""", re.IGNORECASE)
+# Python before 3.11.5 mishandles `(?:...)++`, so these patterns use atomic groups.
+_NEGATED_FIELD = re.compile(r"""(?:\bnot\s|!)\s*+(?>(?:"[^"]*"|[^\s()"])+)\s*$""", re.IGNORECASE)
 _TOKEN = re.compile(
     rf"""
     '(?:[^'\\]|\\.)*' | `(?:[^`\\]|\\.)*` | \[[-\d:\s]*+\]    # literals and indexes are kept
     | (?P<operator>[=!]==?|<>|[<>]=?|=) \s*+ (?:
         (?P<string>{_STRING})
-        | (?!["'`(\[{{=<>~]|@\.|\w+\() (?P<unquoted>(?:\([^()]*\)|\[[^\[\]]*\]|(?!&&|\|\||\s(?:and|or)\b)[^)\]])++)
+        | (?!["'`(\[{{=<>~]|@\.|\w+\()
+          (?P<unquoted>(?>(?:\([^()]*\)|\[[^\[\]]*\]|(?!&&|\|\||\s(?:and|or)\b)[^)\]])+))
           (?P<words>(?:\sand\s++[^\W\d][\w-]*+)+(?=\s*(?:$|[)\]]|&&|\|\|)|\s+(?:and|or)\b))?
     )?
     | ,\s*+(?P<argument>{_STRING})(?=\s*\))

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 from unittest import mock
 from uuid import UUID
 
@@ -49,6 +52,19 @@ def test_expression(field: str) -> None:
     assert conditions.has_field(ORDER) is (field in split(TRUE))
     for other in (b"", b"\xff", b"7", b'"text"', b"[1, [null]]", b'{"data": {"total": {}}, "items": 1, "name": NaN}'):
         assert conditions.has_field(other) is not None
+
+
+def test_expressions_mean_the_same_with_the_python_of_the_system() -> None:
+    """Debian 12 has Python 3.11.2, whose regular expressions mishandle the possessive repetition of a group."""
+    python, version_check = "/usr/bin/python3", "import sys; sys.exit(sys.version_info < (3, 11))"
+    if not os.path.exists(python) or subprocess.run([python, "-c", version_check], check=False).returncode:
+        pytest.skip("the system has no supported Python")
+    script = f"""from odradek.broker.client.record_filter import ContentFilter
+for field in {split(TRUE) + split(FALSE)}:
+    assert ContentFilter(field=field).has_field({ORDER}) is (field in {split(TRUE)}), field"""
+    roots = (os.path.dirname(sys.modules[name].__path__[0]) for name in ("odradek", "jmespath"))
+    environment = {"PYTHONPATH": os.pathsep.join(roots), "ODRADEK_PURE": "1"}
+    subprocess.run([python, "-B", "-"], input=script.encode(), env=environment, check=True)
 
 
 @pytest.mark.parametrize("field", [*split(INVALID), "!" * 499 + "a", "(" * 500, "a" * 501], ids=lambda text: text[:20])
