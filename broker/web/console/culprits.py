@@ -32,7 +32,7 @@ async def name_culprits(page: PageContext, issue: HealthIssue, errors: Sequence[
         results, silent_ids = await read_from_all(page, read_unread_groups, *arguments)
         groups = sorted(row.group_id for each in results.values() for row in each.rows)
         listed = format_list(groups, MAX_LISTED_GROUPS, total=sum(each.total for each in results.values()))
-        names = f" Groups that have not passed them: {listed or 'none'}."
+        names = f" Groups that have not passed them{_describe_scope(page)}: {listed or 'none'}."
         if silent_ids or not all(each.is_complete for each in results.values()):
             names += " Some groups could not be checked."
     return issue._replace(message=issue.message + names)
@@ -70,10 +70,13 @@ async def name_top_topics(
         and each.principal not in ("", ANONYMOUS_PRINCIPAL)
         and each.topic in largest | fastest
     }
-    scope = "" if page.user.may_describe_everything else " that you may describe"
     lists = {
-        f"Largest topics{scope}": [f"{topic} ({format_bytes(size)})" for topic, size in largest.items()],
+        f"Largest topics{_describe_scope(page)}": [f"{name} ({format_bytes(size)})" for name, size in largest.items()],
         "Fastest-growing": [f"{topic} ({format_rate(rate, 'B')})" for topic, rate in fastest.items()],
         "Their rejected producers": sorted(producers),
     }
     return "".join(f" {title}: {format_list(names)}." for title, names in lists.items() if names)
+
+
+def _describe_scope(page: PageContext) -> str:
+    return "" if page.user.may_describe_everything else ", among those that you may describe"

@@ -164,6 +164,18 @@ async def test_a_filling_disk_names_only_visible_topics_and_users(
         assert [word in text for word in ("secret (", "User:secret-app", "User:own-app")] == [not is_restricted] * 3
 
 
+async def test_lost_records_name_only_visible_groups_and_state_that_others_may_exist(
+    harness: StatusHarness, security: FakeSecurity, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_group(harness, "secret", "own")
+    lost = {harness.host.manager.find(("own", 0)).log: [range(5)]}
+    monkeypatch.setattr("odradek.broker.web.console.readers.health.find_lost_offsets", lambda _: lost)
+    for user, is_restricted in ((security.create_user(*OWN_RESOURCES), True), (HttpUser(), False)):
+        issues = json.loads(await get(harness, user, "/status.json"))["broker"]["health"]["issues"]
+        [text] = (each["message"] for each in issues if each["kind"] == "records_lost")
+        assert ": own" in text and ("secret" not in text) == ("you may describe" in text) == is_restricted
+
+
 async def test_checks_of_the_config_need_access_to_it(harness: StatusHarness, security: FakeSecurity) -> None:
     for acls in ((), (create_acl(CLUSTER_DESCRIBE_CONFIGS, CLUSTER_RESOURCE_NAME),)):
         user = security.create_user(*WILDCARDS, CLUSTER, *acls)
