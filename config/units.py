@@ -6,14 +6,13 @@ import re
 
 _MS_BY_UNIT = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
 _UNIT_BY_KEY_SUFFIX = {"ms": "ms", "seconds": "s", "secs": "s", "minutes": "m", "hours": "h"}
-_DURATION_PART = rf"([0-9]{{1,18}})({'|'.join(_MS_BY_UNIT)})"
+_DURATION_PART = rf"([0-9]{{1,18}})\s*({'|'.join(_MS_BY_UNIT)})\s*"
 _SIZE_KEY = r"\bbytes\b|(byte_rate|throttled\.rate|buffer\.memory|(batch|buffer|receive|request)\.size)$"
 
 
 def parse_short_duration_ms(text: str) -> int | None:
     """Parse a duration such as `7d`, `1h30m`, `1 h 30 min` or `5 hours`. Return None for any other text."""
-    text = re.sub(r"(second|sec|minute|min|hour|day|week)s?", lambda word: word[0][0], text)
-    text = re.sub(r"(?<=[a-z])\s+|\s+(?=[a-z])", "", text)
+    text = re.sub(r"(?<![a-z])(second|sec|minute|min|hour|day|week)s?(?![a-z])", lambda word: word[0][0], text)
     if not re.fullmatch(f"({_DURATION_PART})+", text):
         return None
     return sum(int(count) * _MS_BY_UNIT[unit] for count, unit in re.findall(_DURATION_PART, text))

@@ -51,18 +51,20 @@ def parse_time_ms(text: str, field: str = "", *, now_ms: int | None = None) -> i
         now_ms: The current time. With it, the text can also be an age, such as `15m` or `3 h 5 min ago`.
     """
     text = " ".join(text.split())
-    if now_ms is not None and (age_ms := _match_duration_ms(text.lower().removesuffix(" ago"))) is not None:
+    age = text if re.match(r"[0-9]+ ?M\b", text) else text.lower().removesuffix(" ago")  # 6M could mean six months
+    if now_ms is not None and (age_ms := _match_duration_ms(age)) is not None:
         return max(0, now_ms - abs(age_ms))
     number = text if (integer := parse_integer(text)) is None else str(integer)
     if re.fullmatch("0|[0-9]{13}", number):
         return int(number)
     if seconds := re.fullmatch(r"([0-9]{10})(?:\.([0-9]{1,9}))?", number):
         return int(seconds[1] + (seconds[2] or "").ljust(3, "0")[:3])
-    # Python's parser would split a long number into a date and a time at any digit.
-    time_ms = None if re.match("[0-9]{9}", text) else parse_iso_datetime_ms(text.removesuffix(" UTC"))
+    # Python's parser accepts any character between the date and the time, such as a digit or the sign of a zone.
+    has_date = re.match("[0-9]{4}-?[0-9]{2}-?[0-9]{2}([Tt ]|$)", text)
+    time_ms = parse_iso_datetime_ms(text.removesuffix(" UTC")) if has_date else None
     if time_ms is None:
-        age = "" if now_ms is None else "an age such as 15m, "
-        expected = f"a time such as 2025-03-01 14:30:00, {age}epoch seconds (10 digits) or milliseconds (13 digits)"
+        example = "" if now_ms is None else "an age such as 15m, "
+        expected = f"a time such as 2025-03-01 14:30:00, {example}epoch seconds (10 digits) or milliseconds (13 digits)"
         raise OperationError(f"Invalid time {text[:80]!r}: expected {expected}", field)
     if time_ms < 0:
         raise OperationError(f"Invalid time {text[:80]!r}: must not be before 1970", field)

@@ -48,6 +48,7 @@ def test_time_is_understood(text: str, expected: int):
         "2027010614300000",
         "9" * 5000,
         "20271301",
+        "2027-01-06-05:00",
         "2020-13-01T00:00:00",
         "2020-01-01T25:00:00.000",
     ],
@@ -78,6 +79,21 @@ def test_iso_8601_duration_is_parsed(text: str, expected: int):
 def test_invalid_duration_is_rejected(text: str):
     with pytest.raises(OperationError, match="PnDTnHnMnS"):
         parse_duration_ms(text)
+
+
+@pytest.mark.parametrize("text", ["30 m s", "6M", "1 min s", "1minsec", "1 month"])
+def test_unknown_or_ambiguous_unit_is_rejected(text: str):
+    with pytest.raises(OperationError, match="Invalid time"):
+        parse_time_ms(text, now_ms=NOW_MS)
+    with pytest.raises(OperationError, match="Invalid value"):
+        parse_config_value("retention.ms", text)
+
+
+@pytest.mark.parametrize(
+    "text", ["90m", "90mins", "90 minutes", "90 Minutes", "1H30M", "1 h 30 min ago", "PT1H30M", "pt90m"]
+)
+def test_age_is_understood(text: str):
+    assert parse_time_ms(text, now_ms=NOW_MS) == NOW_MS - 5_400_000
 
 
 @pytest.mark.parametrize("text", ["", "1,5", "1,50,000", "0,500", "1.500", "1 500", "-1", str(2**63), "9" * 5000])
