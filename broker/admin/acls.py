@@ -91,10 +91,9 @@ async def describe_acls(
     """Return the ACLs that match a filter, or raise ClientError."""
     response = await operator.client.request(build_describe_acls(*resource, principal))
     raise_for_results([response])
-    acls: list[Acl] = await operator.compute(
+    return await operator.client.compute(
         lambda: [_read_acl(each, entry) for each in response.resources for entry in each.acls]
     )
-    return acls
 
 
 def _read_acl(resource: Any, entry: Any) -> Acl:
@@ -114,7 +113,7 @@ def _read_acl(resource: Any, entry: Any) -> Acl:
 
 async def plan_acl_change(operator: Operator, *, create: Collection[Acl] = (), delete: Collection[Acl] = ()) -> AclPlan:
     """Plan to create ACLs, which may already exist, and to delete others. Raises ClientError."""
-    changed: set[ResourcePattern] = await operator.compute(lambda: set(map(ResourcePattern.of, (*create, *delete))))
+    changed = await operator.client.compute(lambda: set(map(ResourcePattern.of, (*create, *delete))))
     if not changed:
         return AclPlan()
     selection = min(changed)._replace(pattern_type=PatternType.MATCH) if len(changed) == 1 else ANY_RESOURCE
@@ -134,8 +133,7 @@ async def plan_acl_change(operator: Operator, *, create: Collection[Acl] = (), d
     elif delete or CLUSTER in changed:  # other changes can neither open a resource nor lock out an administrator
         with suppress(ClientError):
             allows_everyone = await is_broker_config_set(operator, ALLOW_EVERYONE)
-    plan: AclPlan = await operator.compute(lambda: build_plan(allows_everyone))
-    return plan
+    return await operator.client.compute(lambda: build_plan(allows_everyone))
 
 
 async def plan_acl_removal(operator: Operator, resource: ResourcePattern, entries: Collection[Any]) -> AclPlan:
@@ -169,7 +167,7 @@ async def apply_acl_plan(operator: Operator, plan: AclPlan) -> list[Acl]:
         ]
         request, details = CreateAclsRequest(creations=creations), _build_audit_details(plan.created)
         response = await operator.client.send_change("create_acls", request, lambda r: r.results, details=details)
-        raise_for_results(response.results)
+        raise_for_results(response.results, is_change=True)
     deleted: list[Acl] = []
     for start in range(0, len(plan.deleted), MAX_FILTERS_PER_REQUEST):
         deleted += await _delete(operator, plan.deleted[start : start + MAX_FILTERS_PER_REQUEST])
@@ -192,7 +190,7 @@ async def _delete(operator: Operator, acls: Sequence[Acl | AclFilter]) -> list[A
     request, details = DeleteAclsRequest(filters=filters), _build_audit_details(acls)
     response = await operator.client.send_change("delete_acl", request, lambda r: r.filter_results, details=details)
     matches = [acl for result in response.filter_results for acl in result.matching_acls]
-    raise_for_results([*response.filter_results, *matches])
+    raise_for_results([*response.filter_results, *matches], is_change=True)
     return [_read_acl(acl, acl) for acl in matches]
 
 

@@ -41,8 +41,7 @@ async def describe_accounts(operator: Operator, name: str | None = None) -> list
             for each in found
         )
 
-    accounts: list[Account] = await operator.compute(read)
-    return accounts
+    return await operator.client.compute(read)
 
 
 async def alter_credentials(
@@ -65,7 +64,7 @@ async def alter_credentials(
     if operator.authorizer is None or operator.authorizer.authorize(
         operator.principal, operator.host, CLUSTER_ALTER, CLUSTER_RESOURCE_NAME, None
     ):
-        upsertions = [await operator.compute(partial(_hash, name, each, *passwords[each])) for each in passwords]
+        upsertions = [await operator.client.compute(partial(_hash, name, each, *passwords[each])) for each in passwords]
     deletions = [ScramCredentialDeletion(name=name, mechanism=SCRAM_MECHANISMS[each].code) for each in deleted]
     response = await operator.client.send_change(
         action,
@@ -74,7 +73,7 @@ async def alter_credentials(
         details={"user": name, "mechanism": ",".join([*passwords, *deleted])},
         node_id=node_id,
     )
-    raise_for_results(response.results)
+    raise_for_results(response.results, is_change=True)
 
 
 def _hash(name: str, mechanism: str, password: str, iterations: int) -> ScramCredentialUpsertion:

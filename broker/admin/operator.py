@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek.broker.admin.client import AdminClient
-from odradek.broker.client.errors import raise_for_error
+from odradek.broker.admin.errors import note_outcome
+from odradek.broker.client.errors import ResponseError, format_error_code
 from odradek.broker.client.requests import BROKER_RESOURCE, build_describe_configs
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.metadata import MetadataRequest
@@ -17,10 +18,6 @@ if TYPE_CHECKING:
 _DEFAULT_CONFIG_SOURCE = 5
 
 
-async def _call(function: Callable[[], Any]) -> Any:
-    return function()
-
-
 class Operator(NamedTuple):
     """The user who runs an operation.
 
@@ -29,7 +26,6 @@ class Operator(NamedTuple):
         mechanism: The SASL mechanism of the client's connections, if any.
         host: The address that the broker sees, if it is known.
         authorizer: The broker's authorizer, which only the console can provide.
-        compute: Runs a long computation. The console passes its executor.
     """
 
     client: AdminClient
@@ -37,7 +33,6 @@ class Operator(NamedTuple):
     mechanism: str = ""
     host: str = ""
     authorizer: StandardAuthorizer | None = None
-    compute: Callable[[Callable[[], Any]], Awaitable[Any]] = _call
 
 
 async def is_broker_config_set(operator: Operator, key: str) -> bool:
@@ -49,8 +44,10 @@ async def is_broker_config_set(operator: Operator, key: str) -> bool:
     return any(config.config_source != _DEFAULT_CONFIG_SOURCE for result in results for config in result.configs)
 
 
-def raise_for_results(results: Iterable[Any]) -> None:
+def raise_for_results(results: Iterable[Any], *, is_change: bool = False) -> None:
     """Raise ResponseError for the first error. Kafka's message for a denial dumps the request, so it is replaced."""
     for result in results:
-        is_denied = result.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED
-        raise_for_error(result.error_code, None if is_denied else result.error_message)
+        if code := result.error_code:
+            is_denied = code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED
+            message = format_error_code(code) if is_denied or not result.error_message else result.error_message
+            raise ResponseError(code, note_outcome(code, message) if is_change else message)

@@ -103,8 +103,7 @@ async def describe_user(operator: Operator, name: str) -> User:
     if (acls := await find_acls(operator, f"User:{name}")) is None:
         return User(name, iterations)
     common = await describe_acls(operator, ANY_RESOURCE, WILDCARD_PRINCIPAL)
-    user: User = await operator.compute(lambda: User(name, iterations, frozenset(acls), frozenset(common), True))
-    return user
+    return await operator.client.compute(lambda: User(name, iterations, frozenset(acls), frozenset(common), True))
 
 
 async def describe_quotas(operator: Operator, name: str | None) -> list[Any]:
@@ -139,14 +138,16 @@ async def plan_grant(operator: Operator, user: User, rights: set[Acl]) -> UserPl
 async def _plan_new_rights(operator: Operator, user: User, rights: set[Acl]) -> AclPlan:
     if rights and not user.has_authorizer:
         raise OperationError("The broker has no authorizer, so every user has full access. Set authorizer.class.name.")
-    await operator.compute(lambda: check_denials(rights, user.acls | user.common_acls))
+    await operator.client.compute(lambda: check_denials(rights, user.acls | user.common_acls))
     return await plan_acl_change(operator, create=rights)
 
 
 async def plan_revocation(operator: Operator, user: User, rights: set[Acl]) -> UserPlan:
     """Plan to remove rights. It is refused if the user lacks one of them, or would keep it through another ACL."""
     await check_changeable(operator, user)
-    deleted, notes = await operator.compute(lambda: select_revoked(user.name, rights, user.acls | user.common_acls))
+    deleted, notes = await operator.client.compute(
+        lambda: select_revoked(user.name, rights, user.acls | user.common_acls)
+    )
     if user.name == ADMIN_USER:
         notes.add(f"ACLs do not restrict {user.name} while it is in super.users.")
     return UserPlan("revoke", user.name, await plan_acl_change(operator, delete=deleted), notes=tuple(sorted(notes)))

@@ -101,7 +101,7 @@ def open_operator(page: PageContext) -> Iterator[Operator]:
     """Yield the page's user for operations on users and ACLs. An error response becomes an HttpError."""
     user = page.user
     try:
-        yield Operator(page.client, user.principal, "", user.host, user.authorizer, page.run_in_executor)
+        yield Operator(page.client, user.principal, "", user.host, user.authorizer)
     except ResponseError as error:
         if error.code != ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
             raise HttpError(

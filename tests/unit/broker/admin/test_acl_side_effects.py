@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from odradek.broker.admin import acls
-from odradek.broker.admin.client import run_blocking
+from odradek.broker.admin.client import BlockingAdminClient, run_blocking
 from odradek.broker.admin.operator import Operator
 from odradek.broker.security.acl import Acl, AclOperation, AclPermissionType, PatternType, ResourceType
 from odradek.broker.security.audit import AuditLog
@@ -56,9 +56,9 @@ def test_side_effects(existing, changed, allows_everyone, expected, monkeypatch)
     monkeypatch.setattr(acls, "describe_acls", AsyncMock(return_value=existing))
     monkeypatch.setattr(acls, "is_broker_config_set", AsyncMock(return_value=allows_everyone))
     authorizer = StandardAuthorizer(AuthorizerConfig(frozenset(), allows_everyone), AuditLog(lambda: 0))
-    operators = [Operator(Mock(), "User:ann", host="192.0.2.1", authorizer=authorizer)]
+    operators = [Operator(BlockingAdminClient(Mock()), "User:ann", host="192.0.2.1", authorizer=authorizer)]
     if changed.host == "*" and expected != ["first ACL"]:  # the command line does not know its address
-        operators.append(Operator(Mock(), "User:ann"))
+        operators.append(Operator(BlockingAdminClient(Mock()), "User:ann"))
     for operator in operators:
         plan = run_blocking(
             acls.plan_acl_change(operator, **{"delete" if changed in existing else "create": [changed]})

@@ -23,6 +23,7 @@ async def post(handler: PageHandler, form: dict[str, str], *, is_authorized: boo
     page.user.is_authorized.return_value = page.user.authorizer.authorize.return_value = is_authorized
     page.user.authorizer.copy_with.return_value.authorize.return_value = False
     requests, response = [], Mock(error_code=0, results=[], resources=[])
+    page.client.compute = page.run_in_executor
     page.client.request = AsyncMock(return_value=response)
     page.client.send_change = AsyncMock(side_effect=lambda _, request, *__, **___: requests.append(request) or response)
     await handler(page)
