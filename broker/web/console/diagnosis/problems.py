@@ -148,7 +148,7 @@ class Problem(Enum):
         "GroupLosesRecords",
         "A consumer that starts there applies auto.offset.reset. Unless the records were deleted on purpose, increase "
         "the topic's retention, or the disk budget if the topic has early deletions. This problem ends when the group "
-        "consumes again. Reset its offsets or delete it only if it no longer needs the remaining records.",
+        "commits an offset that still exists.",
     )
     GROUP_AHEAD = ProblemType(
         _WARNING, "", "Stop the group and reset its offsets. Otherwise, it may skip the new records below its offset."
