@@ -269,4 +269,5 @@ def test_denied_action_stays_on_the_broker_that_authorizes_it(node: Node) -> Non
         *(FormPath.NEW_TOPIC, FormPath.DELETE_TOPIC, FormPath.PRODUCE, FormPath.DELETE_RECORDS),
         *(FormPath.ADD_PARTITIONS, FormPath.NEW_ACL, FormPath.NEW_USER),
     ):
-        assert request_page(node, "observer", route.replace("*", TOPIC), form) == (422, {"_send_locally": 1})
+        status = 403 if route in (FormPath.NEW_ACL, FormPath.NEW_USER) else 422  # their plan's first lookup is denied
+        assert request_page(node, "observer", route.replace("*", TOPIC), form) == (status, {"_send_locally": 1}), route

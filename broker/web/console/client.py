@@ -22,8 +22,9 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import loop_time_s
-from odradek.broker.security.acl import TOPIC_DESCRIBE
+from odradek.broker.security.acl import GROUP_DELETE, GROUP_READ, TOPIC_DELETE, TOPIC_DESCRIBE
 from odradek.broker.web.server import HttpError, HttpUser
+from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import FetchRequest
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
@@ -141,7 +142,8 @@ class ConsoleClient:
             OperationError: There was no response.
             QuotaExceeded: The request was not sent.
         """
-        if group_id is not None:
+        permission = GROUP_DELETE if message.API_KEY == ApiKey.DELETE_GROUPS else GROUP_READ
+        if group_id is not None and self._user.is_authorized(permission, group_id):  # otherwise this broker denies it
             node_id = await self.find_coordinator(group_id)
         outcome = "NO_RESPONSE"
         try:
@@ -174,7 +176,10 @@ class ConsoleClient:
 
         async def send(node_id: int, led: list[TopicPartition]) -> Any:
             request = await self.compute(partial(build_request, led))
-            return await self.send_change(action, request, get_results, details=get_details(led), node_id=node_id)
+            # This broker denies and audits a forbidden deletion, so that it costs the other brokers nothing.
+            is_authorized = all(self._user.is_authorized(TOPIC_DELETE, topic) for topic in {tp.topic for tp in led})
+            target = node_id if is_authorized else None
+            return await self.send_change(action, request, get_results, details=get_details(led), node_id=target)
 
         return await self._call_leaders(partitions, send, parse_response)
 
