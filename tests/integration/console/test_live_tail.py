@@ -138,10 +138,11 @@ def test_links_lead_to_exactly_the_skipped_records(deployment: Deployment, user_
             values += chunk
     get_json(page, url)  # as if the response were lost
     result = get_json(page, url)
+    # Poll first, because the cursors of 50 pages of 1,000 partitions evict that of a paused tail.
+    assert get_json(page, result["next_url"])["rows"] == []
     skipped = list_values(page, result["tail"]["skipped"]["url"])
     assert len(skipped) == result["tail"]["skipped"]["record_count"] > 0
     assert sorted(skipped + [row["value"]["text"] for row in result["rows"]]) == sorted(values)
-    assert get_json(page, result["next_url"])["rows"] == []
 
 
 @pytest.mark.sampled(one_in=2)
