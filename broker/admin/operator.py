@@ -8,14 +8,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from odradek.broker.admin.client import AdminClient
 from odradek.broker.admin.errors import note_outcome
 from odradek.broker.client.errors import ResponseError, format_error_code
-from odradek.broker.client.requests import BROKER_RESOURCE, build_describe_configs
+from odradek.broker.client.requests import BROKER_RESOURCE, DEFAULT_CONFIG_SOURCE, build_describe_configs
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.metadata import MetadataRequest
 
 if TYPE_CHECKING:
     from odradek.broker.security.authorizer import StandardAuthorizer
-
-_DEFAULT_CONFIG_SOURCE = 5
 
 
 class Operator(NamedTuple):
@@ -41,7 +39,7 @@ async def is_broker_config_set(operator: Operator, key: str) -> bool:
     request = build_describe_configs(BROKER_RESOURCE, [str(node_id)], keys=[key])
     results = (await operator.client.request(request, node_id=node_id)).results
     raise_for_results(results)
-    return any(config.config_source != _DEFAULT_CONFIG_SOURCE for result in results for config in result.configs)
+    return any(config.config_source != DEFAULT_CONFIG_SOURCE for result in results for config in result.configs)
 
 
 def raise_for_results(results: Iterable[Any], *, is_change: bool = False) -> None:

@@ -156,7 +156,7 @@ class TopicDeletion(NamedTuple):
     record_count: int | None
 
     def describe_loss(self) -> str:
-        """Say what the deletion destroys."""
+        """Return a description of the data that the deletion destroys."""
         partition_count = sum(topic.partition_count for topic in self.topics)
         count = "" if self.record_count is None else f" (about {self.record_count:,} now)"
         internal = "".join(f" {find_read_only_reason(topic)}" for topic in self.topics if topic.is_internal)

@@ -39,6 +39,7 @@ ACL_ANY = 1
 TOPIC_RESOURCE = 2
 BROKER_RESOURCE = 4
 GROUP_RESOURCE = 32
+DEFAULT_CONFIG_SOURCE = 5
 BROKER_DEFAULT = -1
 """As a partition count or replication factor, selects the broker's setting."""
 _SET_CONFIG, _DELETE_CONFIG = 0, 1

@@ -19,6 +19,7 @@ from odradek.broker.web.access import UNAUTHORIZED, HttpAccessControl
 from odradek.broker.web.application import RouteHandler
 from odradek.broker.web.console import LOGIN_PATH, LOGOUT_PATH
 from odradek.broker.web.server import (
+    HTML_CONTENT_TYPE,
     MAX_BODY_BYTES,
     READ_METHODS,
     HttpError,
@@ -76,20 +77,21 @@ class SessionHandler(RouteHandler):
             return await self._gate.admit(route.path, "", peer, session=self._session)
 
     async def _complete(self, request: HttpRequest) -> HttpRequest:
-        if request.method not in READ_METHODS and (self._is_session_form or request.user.has_session):
-            request = request._replace(body=self._check_xsrf_field(request.body))
         if self._is_session_form:
+            self._login_fields = dict(parse_qsl(request.body.decode(errors="replace")))
+            self._check_xsrf_field(request.body)
             if request.route == LOGIN_PATH:
                 await self._log_in()
             else:
                 self.clear_cookie(self._gate.session_cookie_name)
             return request._replace(redirect_target=self._get_target())
-        return request._replace(xsrf_field=self.xsrf_form_html()) if request.user.has_session else request
+        if not request.user.has_session:
+            return request
+        body = request.body if request.method in READ_METHODS else self._check_xsrf_field(request.body)
+        return request._replace(body=body, xsrf_field=self.xsrf_form_html())
 
     def _check_xsrf_field(self, body: bytes) -> bytes:
         """Return a form without its token, or raise HttpError. Tornado does not parse a streamed body."""
-        if self._is_session_form:
-            self._login_fields = dict(parse_qsl(body.decode(errors="replace")))
         if field := _XSRF_FIELD.search(body):
             self.request.arguments |= parse_qs_bytes(field[1])
         try:
@@ -143,6 +145,4 @@ class SessionHandler(RouteHandler):
             xsrf_field=self.xsrf_form_html(),
         )
         # A browser shows the body of a response whose challenge it does not know.
-        return HttpResponse(
-            UNAUTHORIZED, "text/html; charset=utf-8", page.encode(), _CONTENT_SECURITY_POLICY, challenge="Form"
-        )
+        return HttpResponse(UNAUTHORIZED, HTML_CONTENT_TYPE, page.encode(), _CONTENT_SECURITY_POLICY, challenge="Form")

@@ -59,6 +59,7 @@ MAX_BODY_BYTES = 1024 * 1024
 ANY_PATH = "/**"
 READ_METHODS = ("GET", "HEAD")
 TOO_MANY_REQUESTS = "429 Too Many Requests"
+HTML_CONTENT_TYPE = "text/html; charset=utf-8"
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 DENY_ALL_POLICY = "default-src 'none'; frame-ancestors 'none'"
 

@@ -66,7 +66,7 @@ OPERATIONS = {
 
 
 class AccessControlEntry(NamedTuple):
-    """Who is allowed or denied an operation."""
+    """An ACL without its resource pattern, as in Kafka."""
 
     principal: str
     host: str

@@ -22,6 +22,7 @@ from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import ResponseError, UnsupportedApiError, raise_for_error
 from odradek.broker.client.reassignments import OngoingReassignments, list_partition_reassignments
 from odradek.broker.client.requests import (
+    DEFAULT_CONFIG_SOURCE,
     TOPIC_RESOURCE,
     build_describe_configs,
 )
@@ -38,7 +39,6 @@ from odradek.protocol.messages.describe_topic_partitions import (
 )
 from odradek.protocol.uuids import ZERO_UUID, format_uuid, parse_uuid
 
-DEFAULT_CONFIG_SOURCE = 5
 MIN_ISR_CONFIG = "min.insync.replicas"
 MAX_TOPICS_PER_REQUEST = 200
 """Limits the size of a DescribeConfigs response, which contains every config of each topic."""

@@ -50,9 +50,8 @@ from odradek.broker.web.console.rendering import CONTENT_SECURITY_POLICY, ENVIRO
 from odradek.broker.web.console.schemas.pages import show_schema, show_subjects
 from odradek.broker.web.console.serialization import encode_json, truncate_overview
 from odradek.broker.web.console.traffic import gather_traffic
-from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse
+from odradek.broker.web.server import HTML_CONTENT_TYPE, HttpError, HttpRequest, HttpResponse
 
-HTML_CONTENT_TYPE = "text/html; charset=utf-8"
 JSON_CONTENT_TYPE = "application/json"
 _OVERVIEW_TEMPLATES = ("overview.html", "base.html", "macros.html", "problems.html", "request_errors.html")
 _SECURITY_ROUTES = (PagePath.ACLS, PagePath.USERS, FormPath.DELETE_ACL, FormPath.USER, FormPath.DELETE_USER)

@@ -20,7 +20,6 @@ from odradek.broker.web.policy import NO_DATA_ACCESS_REASON
 from odradek.broker.web.server import HttpError, HttpResponse, text_response
 
 FORM_CONTENT_TYPE = "application/x-www-form-urlencoded"
-REQUEST_TIMEOUT_MS = 10_000
 INT32_MAX, INT64_MAX = 2**31 - 1, 2**63 - 1
 MAX_NAME_LENGTH = 4096
 """Limit on a name or setting, well below the 32767 bytes of a protocol string."""

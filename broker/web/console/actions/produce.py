@@ -21,7 +21,6 @@ from odradek.broker.schemas.formats.framing import add_header
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.security.acl import TOPIC_READ, TOPIC_WRITE
 from odradek.broker.web.console.actions.forms import (
-    REQUEST_TIMEOUT_MS,
     Form,
     FormError,
     find_denial,
@@ -66,7 +65,7 @@ async def produce_record(page: PageContext, browser: RecordBrowser) -> PageRende
         partition, batch = await page.run_in_executor(partial(build_record, form, topic, now_ms, encoded))
         response = await page.client.send_change(
             "produce",
-            build_produce(topic.name, {partition: batch}, timeout_ms=REQUEST_TIMEOUT_MS, topic_id=topic.topic_id),
+            build_produce(topic.name, {partition: batch}, timeout_ms=page.client.timeout_ms, topic_id=topic.topic_id),
             parse_produce,
             details={"topic": topic.name, "partition": str(partition)},
             node_id=page.client.find_leader(topic.name, partition) if may_write else None,

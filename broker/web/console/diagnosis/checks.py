@@ -41,7 +41,7 @@ _NO_CONFIG = _WARNING, "Unknown: this user may not describe the configs.", "Gran
 
 
 class Facts(NamedTuple):
-    """What the checks need besides the overview.
+    """The inputs of the checks that the overview does not contain.
 
     Attributes:
         config: None if the user may not describe it.

@@ -49,7 +49,7 @@ class Skipped(NamedTuple):
 
 
 class TailView(NamedTuple):
-    """What a poll adds to a list of records."""
+    """The result of one poll, apart from its new rows: the counts, and the rows whose marks have changed."""
 
     is_first: bool
     shown_count: int
