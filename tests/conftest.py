@@ -23,6 +23,7 @@ from tests.support.brokers.cluster import ClusterFactory, open_cluster_factory
 from tests.support.brokers.process import ROOT, BrokerFactory, BrokerProcess, broker_class, is_reference_run
 from tests.support.faults.proxies import HttpProxy
 from tests.support.runner import sweeps
+from tests.support.runner.ci_log import CiLog
 from tests.support.runner.cpu_profile import CpuProfile
 from tests.support.runner.prerequisites import is_ci, require_program
 from tests.support.runner.worker_stderr import WorkerStderr
@@ -31,11 +32,10 @@ from tests.support.services.postgres import Postgres
 from tests.support.services.seaweedfs import S3Location, SeaweedFS
 
 # Slow suites run first and small files last, so that all workers finish at about the same time.
-SUITE_ORDER = ("crash", "conformance", "integration", "property", "unit")
-LONGEST_FILE = "test_cluster_guide.py"
-TESTED_FILES = ROOT / "build/ci/tested-files"
-FAILURES = ROOT / "build/ci/failures"
-TEST_TIMES = ROOT / "build/ci/test-times"
+# The longest files overlap with the simulations, whose results do not depend on the load.
+SUITE_ORDER = ("simulation", "crash", "conformance", "integration", "property", "unit")
+LONGEST_FILES = ("test_cluster_guide.py", "test_install_guide.py", "test_production_guide.py")
+CI_DIR = ROOT / "build/ci"
 YOUNG_GC_THRESHOLD = 20_000
 FIXTURE_MARKERS = {
     "browser": "browser",
@@ -77,14 +77,16 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Make SEED apply to Hypothesis too, let tests interrupt their subprocesses, and record test times on CI."""
+    """Make SEED apply to Hypothesis too, let tests interrupt their subprocesses, and record the run on CI."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # shells ignore it in background jobs
     if os.environ.get("SEED"):
         config.option.hypothesis_seed = os.environ["SEED"]
     if config.getoption("numprocesses", None):
         config.pluginmanager.register(WorkerStderr())
-    if is_ci() and TEST_TIMES.parent.exists():
-        config.pluginmanager.register(CpuProfile(TEST_TIMES))
+    if is_ci() and CI_DIR.exists():
+        config.pluginmanager.register(CpuProfile(CI_DIR / "test-times"))
+        if not hasattr(config, "workerinput"):  # the controller receives the reports of all workers
+            config.pluginmanager.register(CiLog(CI_DIR))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -122,22 +124,8 @@ def pytest_report_header() -> str:
     return f"odradek: {_compiled.describe_build()}"
 
 
-def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Record each failure immediately, because pytest reports failures only at the end of a long run."""
-    if report.failed and is_ci() and FAILURES.parent.exists() and "PYTEST_XDIST_WORKER" not in os.environ:
-        with FAILURES.open("a") as file:
-            file.write(f"FAILED {report.nodeid}\n{report.longreprtext}\n")
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List the files in which a test has passed, so that `.ci/run` can check that none is omitted."""
-    if is_ci() and TESTED_FILES.parent.exists():
-        with TESTED_FILES.open("a") as file:
-            file.writelines({f"{report.fspath}\n" for report in terminalreporter.getreports("passed")})
-
-
 def _rank(item: pytest.Item) -> int:
-    if item.path.name == LONGEST_FILE:
+    if item.path.name in LONGEST_FILES:
         return -1
     suite = item.nodeid.removeprefix("tests/").partition("/")[0]
     return SUITE_ORDER.index(suite) if suite in SUITE_ORDER else 0
