@@ -20,7 +20,10 @@ pytestmark = [pytest.mark.external, pytest.mark.timeout(1800)]
 def make(*arguments: str, directory: Path = ROOT, status: int = 0) -> str:
     command = [require_program("make", package="make"), f"PYTHON={sys.executable}", *arguments]
     environment = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "PURE")}
-    result = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, umask=0o077)
+    # Linux may divide CPU time by session. In pytest's, the other tests would starve the low-priority `make install`.
+    result = subprocess.run(
+        command, cwd=directory, env=environment, capture_output=True, text=True, umask=0o077, start_new_session=True
+    )
     assert result.returncode == status, result
     return result.stdout + result.stderr
 

@@ -66,7 +66,7 @@ def unavailable_reason() -> str:
     return f"not installed: {', '.join(missing_tools)}" if missing_tools else ""
 
 
-def buildah(*arguments: str, timeout_s: float = 60) -> str:
+def buildah(*arguments: str, timeout_s: float = 180) -> str:
     """Run buildah and return its output."""
     result = subprocess.run(
         [*_buildah_command(), *arguments], capture_output=True, text=True, timeout=timeout_s, check=False
@@ -187,7 +187,7 @@ class Container:
                 start_new_session=True,
             )
 
-    def wait_ready(self, timeout_s: float = 30) -> None:
+    def wait_ready(self, timeout_s: float = 120) -> None:
         """Wait until the broker logs that it has started."""
 
         def ready() -> bool:

@@ -183,7 +183,10 @@ class Server:
 
 
 def _run(command: list[str], stdin: str = "", timeout_s: float = TIMEOUT_S) -> str:
-    result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=timeout_s, check=False)
+    # Linux may divide CPU time by session. In pytest's, the other tests would starve the low-priority `make install`.
+    result = subprocess.run(
+        command, input=stdin, capture_output=True, text=True, timeout=timeout_s, check=False, start_new_session=True
+    )
     assert not result.returncode, f"{command[-1]}\n{result.stdout}{result.stderr}"
     return result.stdout
 
