@@ -64,6 +64,8 @@ T ?= tests
 # Tests spend much of their time waiting for brokers and timers, so use more workers than cores.
 WORKERS ?= 5
 PARALLEL := -n $(WORKERS)
+# `make test-extended` stops after this many failures, because each may take a whole timeout. 0 means no limit.
+MAX_FAILURES ?= $(if $(FULL),0,10)
 PURE_FILES := $$(grep -rl --include='*.py' mark.pure tests)
 # The part of `make test-cluster` that `make test-extended` includes: every client, groups and transactions.
 # It uses fewer workers, because each one starts its own cluster.
@@ -295,11 +297,12 @@ record-migrations:
 	cd broker/cluster/migrations && $$(command -v sha256sum || echo shasum -a 256) *.sql \
 		> ../../../tests/unit/broker/cluster/migrations.sha256
 
-test-extended: setup dev jvm $(if $(FULL),compose)
+test-extended: setup dev jvm $(if $(FULL),compose kubernetes)
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) -n 3 $(CLUSTER_SAMPLE)
 	ODRADEK_TEST_BROKER=cluster-s3 $(PYTEST) tests/conformance/test_kcat.py
 	ODRADEK_PURE=1 $(PYTEST) --suite=extended -m pure $(PURE_FILES)
-	$(PYTEST) $(PARALLEL) --durations=40 --suite=extended -m "not pure" $(EXCLUSIVE_TESTS:%=--deselect=%) tests
+	$(PYTEST) $(PARALLEL) --durations=40 --maxfail=$(MAX_FAILURES) --suite=extended -m "not pure" \
+		$(EXCLUSIVE_TESTS:%=--deselect=%) tests
 	$(if $(FULL),$(PYTEST) $(EXCLUSIVE_TESTS))
 
 test-all: setup

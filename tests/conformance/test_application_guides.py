@@ -150,6 +150,7 @@ def run_connect(terminal: Terminal, class_path: str) -> Iterator[str]:
         yield address
 
 
+@pytest.mark.full
 @pytest.mark.jvm
 def test_a_source_and_a_sink_deliver_with_a_generated_user(terminal: Terminal):
     """DAY-07"""

@@ -56,6 +56,7 @@ def test_examples_folder_and_helper_examples(tmp_path: Path):
     assert result.returncode == 0, result.stdout
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.external
 @pytest.mark.parametrize("name", ["test_failover.py", "test_guide.py"])
 def test_failover_examples(tmp_path: Path, name: str):

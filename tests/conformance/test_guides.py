@@ -32,6 +32,7 @@ def terminal(tmp_path: Path) -> Terminal:
     return Terminal(tmp_path)
 
 
+@pytest.mark.full
 def test_secure_a_broker_that_has_data_and_regain_access(terminal: Terminal, tmp_path: Path):
     move_data, create_users, _, start_open, set_password = code_blocks("how-to/secure")
     with terminal.serving("odradek serve --override log.dirs=/var/lib/old-logs"):
@@ -219,6 +220,7 @@ def test_verify_and_repair(terminal: Terminal, tmp_path: Path):
     terminal.run(f"{dry_run.strip()} --execute", verify)
 
 
+@pytest.mark.full
 def test_lost_disk(terminal: Terminal, tmp_path: Path):
     with terminal.serving(SERVE_TWO_DISKS):
         terminal.run(PRODUCE_ORDERS)
@@ -232,6 +234,7 @@ def test_lost_disk(terminal: Terminal, tmp_path: Path):
         assert not terminal.follow("how-to/disk-failure", "Identify an offline directory")
 
 
+@pytest.mark.full
 def test_tiered_storage_and_restore(terminal: Terminal, tmp_path: Path):
     page = "how-to/tiered-storage"
     create, show_copied = code_blocks(page, heading="Create a tiered topic")
@@ -258,6 +261,7 @@ def test_tiered_storage_and_restore(terminal: Terminal, tmp_path: Path):
         terminal.follow(page, "Disable tiered storage")
 
 
+@pytest.mark.full
 def test_cluster_migration_and_backup(terminal: Terminal, postgres: Postgres):
     """Moves the same records through a cluster, its dump, an export, a cluster with a bucket, and its snapshot."""
     first, from_dump, with_bucket, from_snapshot = (postgres.url(postgres.create_database()) for _ in range(4))

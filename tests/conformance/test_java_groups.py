@@ -63,6 +63,7 @@ def empty_group(request: pytest.FixtureRequest, bootstrap: str, topic: str) -> s
     return group
 
 
+@pytest.mark.sampled(one_in=2)
 def test_list_and_describe_active_group(
     tools: KafkaTools, shared_broker: BrokerProcess, topic: str, active_group: tuple[str, str]
 ) -> None:
@@ -109,6 +110,7 @@ def test_list_and_describe_active_group(
     assert rows(all_groups, group) == [[*state[:5], "1"]]
 
 
+@pytest.mark.sampled(one_in=2)
 def test_active_group_rejects_delete_and_reset(tools: KafkaTools, topic: str, active_group: tuple[str, str]) -> None:
     group, _ = active_group
     group_args = ("--group", group)
@@ -120,6 +122,7 @@ def test_active_group_rejects_delete_and_reset(tools: KafkaTools, topic: str, ac
     assert [row[3] for row in table] == ["5", "5"]
 
 
+@pytest.mark.sampled(one_in=2)
 def test_offsets_are_reset_by_every_strategy(tools: KafkaTools, topic: str, empty_group: str, tmp_path: Path) -> None:
     group = empty_group
 
@@ -166,6 +169,7 @@ def test_offsets_are_reset_by_every_strategy(tools: KafkaTools, topic: str, empt
     assert committed() == {0: 3, 1: 3}
 
 
+@pytest.mark.sampled(one_in=2)
 def test_empty_group_describe_delete_offsets_and_delete(tools: KafkaTools, topic: str, empty_group: str) -> None:
     group = empty_group
 

@@ -161,6 +161,7 @@ def test_kafka_serves_a_directory_with_large_metadata_and_producer_times(
         eventually(lambda: not any(path for each in broker.log_directories for path in each.glob("t-*")))
 
 
+@pytest.mark.full
 def test_mirror_maker_config_copies_records_and_group_offsets(
     switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
 ) -> None:

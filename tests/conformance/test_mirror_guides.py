@@ -73,6 +73,7 @@ def test_live_migration_needs_only_the_documented_permissions(broker_factory, tm
         assert fetch_committed(client, "billing", "orders")[0] == append(new, now) == 0
 
 
+@pytest.mark.full
 def test_standby_fails_over_and_back(source: BrokerProcess, broker_factory, now: int):
     standby = broker_factory(PROPERTIES)
     names = {"primary:9092": source.bootstrap, "standby:9092": standby.bootstrap}

@@ -468,14 +468,10 @@ def return_to_kafka(
         workload.assert_results(kafka)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    ("mode", "protocol"),
-    [
-        ("standalone", "classic"),
-        pytest.param("cluster", "classic", marks=pytest.mark.full),
-        pytest.param("cluster", "streams", marks=pytest.mark.full),
-    ],
+    ("mode", "protocol"), [("standalone", "classic"), ("cluster", "classic"), ("cluster", "streams")]
 )
 def test_routine_events_need_no_operator(
     kafka: list[KafkaProcess], mode: str, protocol: str, request, tmp_path: Path

@@ -186,6 +186,7 @@ def test_kafka_has_the_same_outcomes_and_reads_our_initial_users(odradek: Broker
     assert messages == check_formatted_users(odradek)
 
 
+@pytest.mark.full
 @pytest.mark.jvm
 def test_initial_users_from_kafka_storage_can_log_in(tmp_path: Path) -> None:
     kafka = KafkaProcess(tmp_path, PROPERTIES)

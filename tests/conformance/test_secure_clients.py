@@ -84,6 +84,7 @@ def create_topic(broker: SecureBroker, name: str, *users: str) -> None:
     broker.run_as_admin("acls", "--add", *principals, "--operation", "Read", "--topic", name, "--group", name)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_round_trip(client: Client, mechanism: str, secure_broker: SecureBroker, unique: str):
     create_topic(secure_broker, unique, "alice")
@@ -130,6 +131,7 @@ def test_special_characters(client: Client, mechanism: str, secure_broker: Secur
         client.produce(secure_broker.login(mechanism, user), f"{unique}-{index}", 1)
 
 
+@pytest.mark.sampled(one_in=2)
 def test_reauthentication_under_traffic(client: Client, secure_broker: SecureBroker, unique: str):
     create_topic(secure_broker, unique, "alice")
     login = secure_broker.login("SCRAM-SHA-256", "alice", listener="REAUTH")

@@ -67,6 +67,7 @@ def node_command(tmp_path: Path) -> list[str]:
     return [node, "--test", "--test-reporter=tap", str(directory / "lost-response.test.js")]
 
 
+@pytest.mark.full
 @pytest.mark.jvm
 def test_junit(tmp_path: Path, control_url: str) -> None:
     command = [require_program("mvn", package="maven"), "--batch-mode", "--no-transfer-progress", "test"]
@@ -89,6 +90,7 @@ def test_node(tmp_path: Path, node_command: list[str], control_url: str) -> None
     assert "# pass 2\n" in run(tmp_path, *node_command, ODRADEK_CONTROL_URL=control_url)
 
 
+@pytest.mark.full
 @pytest.mark.image
 def test_node_against_the_image_with_mapped_ports(node_command: list[str]) -> None:
     curl = require_program("curl", package="curl")

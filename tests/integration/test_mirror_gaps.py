@@ -96,6 +96,7 @@ def test_only_a_gap_that_a_group_needs_causes_a_warning(source_broker, source, b
             assert client.fetch_all(topic, offset=5) == source.fetch_all(topic, offset=5)
 
 
+@pytest.mark.full
 @pytest.mark.external
 def test_the_alert_survives_a_leader_change(source_broker, source, cluster_factory):
     cluster, alert = cluster_factory(SETTINGS, size=2), 'odradek_mirror_incomplete_topics{mirror="m"} 1'

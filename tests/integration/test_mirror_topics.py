@@ -149,6 +149,7 @@ def test_gaps_survive_a_move_and_tiering(source, broker_factory, tmp_path):
     cli.run("verify", "--jobs=1", *map(str, directories))
 
 
+@pytest.mark.full
 def test_gaps_survive_a_lost_cluster_disk_and_an_export(source, broker_factory, cluster_factory):
     cluster = cluster_factory(SETTINGS, size=1)
     promote(copy(source, cluster.bootstrap))

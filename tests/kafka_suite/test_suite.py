@@ -12,6 +12,7 @@ import pytest
 from tests.kafka_suite import expectations
 from tests.kafka_suite.__main__ import DOCUMENT
 from tests.support.brokers.process import ROOT
+from tests.support.runner.sweeps import sampled
 
 PASSING_SAMPLE = (
     "AuthorizerIntegrationTest.testAuthorizationWithTopicExisting",
@@ -31,11 +32,10 @@ FAILING_SAMPLE = ("MinInSyncReplicasConfigTest.*",)
 @pytest.mark.timeout(900)
 def test_sample_has_the_expected_results(tmp_path: Path):
     command = [sys.executable, "-m", "tests.kafka_suite", "--jobs=1", f"--directory={tmp_path}"]
-    run = subprocess.run(
-        [*command, *PASSING_SAMPLE, *FAILING_SAMPLE], cwd=ROOT, capture_output=True, text=True, check=False
-    )
+    passing = sampled(PASSING_SAMPLE, one_in=2)
+    run = subprocess.run([*command, *passing, *FAILING_SAMPLE], cwd=ROOT, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stdout + run.stderr
-    assert f"\n{len(PASSING_SAMPLE)} passed, {len(FAILING_SAMPLE)} failed as expected" in run.stdout
+    assert f"\n{len(passing)} passed, {len(FAILING_SAMPLE)} failed as expected" in run.stdout
 
 
 @pytest.mark.parametrize(

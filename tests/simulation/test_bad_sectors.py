@@ -46,7 +46,7 @@ async def find_unreadable(ledger: Ledger, client: Client) -> set[int]:
     return missing
 
 
-@pytest.mark.parametrize("seed", range(sized(6, full=48)))
+@pytest.mark.parametrize("seed", range(sized(3, full=48)))
 def test_only_the_batches_in_a_bad_sector_are_lost_and_only_while_it_lasts(
     simulate: Callable[..., Result], seed: int
 ) -> None:

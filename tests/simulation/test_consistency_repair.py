@@ -179,6 +179,7 @@ def test_a_pending_offset_still_depends_on_its_transaction(
     run(scenario)
 
 
+@pytest.mark.sampled(one_in=3)
 @both_versions
 @pytest.mark.parametrize("known", ["nothing", "an earlier commit", "another partition"])
 def test_a_transaction_that_the_coordinator_has_lost_is_aborted(run: Run, version: int, known: str) -> None:
@@ -205,6 +206,7 @@ def test_a_transaction_that_the_coordinator_has_lost_is_aborted(run: Run, versio
     run(scenario)
 
 
+@pytest.mark.sampled(one_in=5)
 @both_versions
 @pytest.mark.parametrize("lost", [TOPIC, OFFSETS])
 @pytest.mark.parametrize("position", ["first", "before an open transaction", "before a new epoch"])

@@ -38,6 +38,7 @@ async def write_within(prober: Prober, timeout_s: float) -> None:
         await prober.client.retry(lambda: prober.write(1))
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_writes_and_startup_resume_after_a_silent_primary_is_replaced(
     simulate: Callable[..., Result], is_frozen: bool
@@ -63,6 +64,7 @@ def test_writes_and_startup_resume_after_a_silent_primary_is_replaced(
     simulate(scenario)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("spares_heartbeats", [False, True])
 def test_failover_takes_the_usual_time_after_connections_have_become_silent(
     simulate: Callable[..., Result], spares_heartbeats: bool
@@ -113,6 +115,7 @@ def test_a_deposed_leader_does_not_judge_sequences_by_its_stale_state(simulate: 
     simulate(scenario)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("reaches_peers", [False, True])
 def test_a_broker_that_is_cut_off_disconnects_its_clients(simulate: Callable[..., Result], reaches_peers: bool) -> None:
     """Otherwise a client that is connected to no other broker would keep getting the old leaders from it."""
@@ -135,6 +138,7 @@ def test_a_broker_that_is_cut_off_disconnects_its_clients(simulate: Callable[...
     simulate(scenario)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("size", [2, 3])
 def test_brokers_keep_serving_if_the_primary_is_lost_with_one_of_them(
     simulate: Callable[..., Result], size: int

@@ -87,6 +87,7 @@ def test_active_and_requested_partitions_are_opened_first(
     simulate(scenario)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("api", ["fetch", "list_offsets"])
 def test_a_request_for_all_partitions_neither_delays_others_nor_makes_partitions_offline(
     simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch, api: str
@@ -120,6 +121,7 @@ def test_a_request_for_all_partitions_neither_delays_others_nor_makes_partitions
     simulate(scenario)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("api", ["fetch", "list_offsets"])
 def test_a_request_does_not_wait_for_the_backlog_of_earlier_ones(
     simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch, api: str

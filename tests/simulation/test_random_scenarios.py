@@ -38,7 +38,7 @@ def test_single_node() -> None:
 
 
 @pytest.mark.external
-@pytest.mark.timeout(SEEDS_PER_TEST * REAL_TIMEOUT_S + 120)
+@pytest.mark.timeout(sized(3, full=SEEDS_PER_TEST) * REAL_TIMEOUT_S + 120)
 @pytest.mark.parametrize("start", range(0, len(SEEDS), SEEDS_PER_TEST))
 def test_fixed_seeds(start: int) -> None:
     find_program("initdb")

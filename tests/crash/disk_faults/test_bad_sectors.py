@@ -131,6 +131,7 @@ def repair(broker: BrokerProcess, finding: str) -> None:
         assert result.returncode == 0 or ".journal.kept" in result.stdout, result.stdout + result.stderr
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("index", [0, 1], ids=["sealed", "active"])
 def test_consumer_finds_damage_that_survives_a_restart_and_is_repaired(
     broker: BrokerProcess, disk: FlakyDisk, index: int
@@ -212,6 +213,7 @@ def test_backup_finds_damage(broker: BrokerProcess, disk: FlakyDisk, tmp_path: P
     wait_for_damage(broker, segment)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("position", [BAD_POSITION, -1], ids=["middle", "end"])
 def test_recovery_keeps_bytes_that_become_readable_again(broker: BrokerProcess, disk: FlakyDisk, position: int) -> None:
     broker.properties["odradek.log.journal.enable"] = "false"

@@ -8,6 +8,7 @@ from tests.crash.disk_faults.harness import KAFKA_STORAGE_ERROR, NOT_LEADER_OR_F
 from tests.support.faults.mounts import MIB
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("preallocate", ["false", "true"])
 def test_frozen_disk_does_not_affect_other_directory(harness: DiskFaultHarness, preallocate: str) -> None:
     properties = {"odradek.log.dir.stall.timeout.ms": "1000"}

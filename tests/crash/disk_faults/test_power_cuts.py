@@ -76,6 +76,7 @@ def test_applications_survive_power_cuts(tmp_path: Path, rng: random.Random, fs_
         assert workload.stats["restored bytes"], "no cut has removed any data"
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("fs_type", ["ext4", "xfs"])
 def test_checker_finds_lost_records_without_the_journal(tmp_path: Path, rng: random.Random, fs_type: str) -> None:
     properties = PROPERTIES | {"odradek.log.journal.enable": "false"}

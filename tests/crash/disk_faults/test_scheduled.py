@@ -13,6 +13,7 @@ FLUSHED = {"log.flush.interval.messages": "1", "odradek.log.delivery.clock.uncer
 DELAY_MS = 1500
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(("fault", "repair"), [("break_writes", "repair"), ("power_off", "repair")])
 def test_pending_records_in_failed_directory_are_delivered_after_repair(
     harness: DiskFaultHarness, fault: str, repair: str

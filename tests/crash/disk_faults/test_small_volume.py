@@ -142,6 +142,7 @@ def check_logs(broker: BrokerProcess, writer: Writer) -> None:
         assert fetch_committed(client, "group", "unlimited")[0] == 7
 
 
+@pytest.mark.full
 @pytest.mark.jvm
 @pytest.mark.timeout(1200)
 def test_the_budget_holds_across_kills_and_moves(
@@ -204,6 +205,7 @@ def test_the_budget_holds_across_kills_and_moves(
         kafka.close()
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(("key", "value"), [(MAX_PERCENT, "90"), ("odradek.log.retention.strict", "true")])
 def test_retention_bytes_protects_the_volume(
     broker_factory: BrokerFactory, tmp_path: Path, key: str, value: str
@@ -225,6 +227,7 @@ def test_retention_bytes_protects_the_volume(
         broker.stop()
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("dir_count", [1, 3])
 def test_writes_continue_when_other_files_use_part_of_the_volume(
     volume: LoopDisk, broker_factory: BrokerFactory, dir_count: int

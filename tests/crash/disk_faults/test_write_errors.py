@@ -167,6 +167,7 @@ def check_after_remount(broker: BrokerProcess, disk: FlakyDisk, workload: WriteE
     assert " ERROR " not in broker.log_text()
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(
     ("pattern", "is_killed"),
     [pytest.param(*case, id=name, marks=() if name in SAMPLE else pytest.mark.full) for name, case in CASES.items()],
@@ -252,6 +253,7 @@ def test_journaled_records_survive_a_brief_write_error(broker: BrokerProcess, di
         assert fetch_record_values(client, JOURNALED) == values
 
 
+@pytest.mark.sampled(one_in=2)
 def test_flaky_disk_loses_the_data_of_a_failed_write_at_a_remount(disk: FlakyDisk) -> None:
     """The other tests would prove nothing if the kernel retried the write, or if the fault consumed the error."""
     old, new = b"old." * 2000, b"new." * 2000

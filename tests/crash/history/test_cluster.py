@@ -43,7 +43,7 @@ HIDE_METADATA = """
 
 @pytest.mark.external
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("store", ["s3", "database"])
+@pytest.mark.parametrize("store", ["s3", pytest.param("database", marks=pytest.mark.full)])
 def test_every_kind_of_fault_leaves_no_anomalies(
     tmp_path: Path, request: pytest.FixtureRequest, rng: random.Random, store: str
 ) -> None:

@@ -87,6 +87,7 @@ def test_each_dump_has_a_balanced_ledger(
     assert list_writers(cluster) == writers
 
 
+@pytest.mark.full
 def test_point_in_time_recovery_brings_back_a_deleted_ledger(
     servers: ExitStack, cluster_factory: ClusterFactory, rng: random.Random
 ) -> None:

@@ -41,7 +41,7 @@ def fault_schedule(rng: random.Random) -> list[tuple[str, str]]:
     return pairs
 
 
-@pytest.mark.sampled(one_in=2)
+@pytest.mark.sampled(one_in=4)
 @pytest.mark.timeout(120 + 20 * ROUNDS)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
 def test_each_input_is_processed_exactly_once(

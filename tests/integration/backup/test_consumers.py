@@ -88,6 +88,7 @@ def test_groups_keep_their_offsets_and_lose_their_members(broker_factory: Broker
         join_share_group(client, "share", "t", "new")
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("age_days", [0, 8])
 def test_offset_retention_starts_again_at_the_restore(
     broker_factory: BrokerFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, age_days: int

@@ -58,6 +58,7 @@ def overwrite_key(client: RawClient, topic: str) -> None:
     eventually(lambda: batches.parse_records(client.fetch_all(topic))[0].offset == start)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("disk", [0, 1], ids=["metadata disk", "isolated disk"])
 def test_files_of_the_cut_outlast_all_maintenance(broker_factory: BrokerFactory, tmp_path: Path, disk: int) -> None:
     directories = log_dirs.new_directories(tmp_path, 2)

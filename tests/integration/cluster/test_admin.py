@@ -225,6 +225,7 @@ def test_kafka_tools_reassign_partitions_and_elect_leaders(cluster: Cluster, cli
     assert "LeaderId" in run("metadata-quorum", "describe", "--status")
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(("release", "is_static"), [("4.4", True), ("4.2", False)])
 def test_a_cordoned_broker_gets_no_new_partitions(
     cluster_factory: ClusterFactory, release: str, is_static: bool
@@ -263,6 +264,7 @@ def test_a_cordoned_broker_gets_no_new_partitions(
         cluster.wait_until_balanced()
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("tool", ["odradek", pytest.param("kafka", marks=pytest.mark.jvm)])
 def test_a_dynamic_config_of_a_stopped_broker_can_be_deleted(
     cluster_factory: ClusterFactory, tmp_path: Path, tool: str

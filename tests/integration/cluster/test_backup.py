@@ -127,6 +127,7 @@ def test_a_snapshot_brings_back_a_deleted_topic_and_the_restore_can_be_undone(cl
     assert epochs[0] < epochs[1] < cluster.partitions("kept")[0].leader_epoch
 
 
+@pytest.mark.full
 def test_restores_never_reuse_a_schema_id(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory(PROPERTIES, size=1, has_file_store=True)
     without_topic = cluster.wait_for_snapshot()
@@ -153,6 +154,7 @@ def test_restores_never_reuse_a_schema_id(cluster_factory: ClusterFactory) -> No
     assert ids == [1, 100_001, 100_002, 200_002, 300_002]
 
 
+@pytest.mark.full
 def test_errors_lead_from_a_lost_database_to_an_intact_snapshot(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory(
         {**PROPERTIES, "odradek.cluster.offload.interval.ms": "3600000"}, size=1, has_file_store=True

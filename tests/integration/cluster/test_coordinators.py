@@ -179,6 +179,7 @@ def test_member_and_transaction_outlive_a_database_outage(cluster: Cluster) -> N
         assert producer.finish(commit=True) == 0
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(("protocol", "key_type"), [("classic", GROUP_KEY), ("consumer", TRANSACTION_KEY)])
 def test_consume_transform_produce_survives_the_loss_of_a_coordinator(
     cluster: Cluster, protocol: str, key_type: int
@@ -210,6 +211,7 @@ def test_consume_transform_produce_survives_the_loss_of_a_coordinator(
     eventually(lambda: read_committed(config, sink) == list(range(30)), timeout_s=TIMEOUT_S)
 
 
+@pytest.mark.full
 def test_a_new_cluster_checks_the_inter_broker_password_against_its_first_users(
     cluster_factory: ClusterFactory,
 ) -> None:

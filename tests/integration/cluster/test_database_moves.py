@@ -58,6 +58,7 @@ def test_a_loaded_dump_is_refused_until_it_is_restored(servers: ExitStack, clust
     assert read(cluster, "t") == [b"in the dump"]
 
 
+@pytest.mark.full
 def test_brokers_start_on_a_promoted_standby(servers: ExitStack, cluster_factory: ClusterFactory) -> None:
     pair = ReplicatedPostgres(servers)
     cluster = cluster_factory(PROPERTIES, size=1, postgres=pair.primary)

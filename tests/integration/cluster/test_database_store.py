@@ -168,6 +168,7 @@ def test_the_size_limit_rejects_only_producers(cluster_factory: ClusterFactory) 
     assert read_line(cluster[1], "database")[0] == "ok" and MAX_BYTES not in read_line(cluster[1], "problem")[1]
 
 
+@pytest.mark.full
 def test_a_deletion_ends_the_size_limit_without_the_usual_delays(cluster_factory: ClusterFactory) -> None:
     delays = ("odradek.cluster.maintenance.interval.ms", "odradek.cluster.object.deletion.delay.ms")
     cluster = cluster_factory(PROPERTIES | dict.fromkeys(delays, "3600000") | {MAX_BYTES: str(3 * MIB)}, size=2)
@@ -194,6 +195,7 @@ def test_a_deletion_ends_the_size_limit_without_the_usual_delays(cluster_factory
             wait_for_producers(ErrorCode.NONE)
 
 
+@pytest.mark.full
 def test_a_quiet_topic_does_not_keep_the_space_of_a_deleted_one(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory(PROPERTIES | {"odradek.cluster.offload.interval.ms": "3600000"}, size=1)
     busy, quiet = Load(cluster, "busy", 4), Load(cluster, "quiet")
@@ -209,6 +211,7 @@ def test_a_quiet_topic_does_not_keep_the_space_of_a_deleted_one(cluster_factory:
     quiet.check(cluster.bootstrap)
 
 
+@pytest.mark.full
 def test_status_reports_the_archiving_of_postgres(own_postgres: Postgres, cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory(PROPERTIES, size=1, postgres=own_postgres)
 
@@ -226,6 +229,7 @@ def test_status_reports_the_archiving_of_postgres(own_postgres: Postgres, cluste
     wait_for_status("warning", "archiving is failing")
 
 
+@pytest.mark.full
 def test_a_cluster_moves_to_a_bucket_and_back(cluster_factory: ClusterFactory, broker_factory: BrokerFactory) -> None:
     def move(source: Cluster, **options: bool) -> Cluster:
         target = cluster_factory(PROPERTIES, size=1, start=False, **options)

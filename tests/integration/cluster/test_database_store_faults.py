@@ -51,6 +51,7 @@ def servers() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.mark.full
 def test_the_cluster_continues_after_the_disk_of_postgres_was_full(
     servers: ExitStack, cluster_factory: ClusterFactory
 ) -> None:
@@ -145,6 +146,7 @@ def test_the_standby_is_promoted_during_an_upload(servers: ExitStack, cluster_fa
     run_tool(cluster[1], "verify", "--download")
 
 
+@pytest.mark.full
 def test_blocked_reads_and_uploads_delay_neither_heartbeats_nor_commits(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory(PROPERTIES, size=2)
     cold = Load(cluster, "cold", 24)
@@ -200,6 +202,7 @@ def test_the_sweep_removes_abandoned_uploads_and_objects_with_an_unknown_outcome
     load.check(cluster.bootstrap)
 
 
+@pytest.mark.full
 def test_autovacuum_makes_deleted_space_reusable(servers: ExitStack, cluster_factory: ClusterFactory) -> None:
     """Each round deletes an eighth of the data, which is too little for PostgreSQL's default thresholds.
 

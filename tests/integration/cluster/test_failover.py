@@ -229,6 +229,7 @@ def test_last_broker_offloads_and_releases(cluster: Cluster, unique: str) -> Non
     assert_all_contain(cluster, unique, [b"record"])
 
 
+@pytest.mark.full
 def test_database_outage_ends_the_lease_and_fences_no_broker(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory(size=0)
     with TcpProxy(cluster.postgres.port) as proxy:

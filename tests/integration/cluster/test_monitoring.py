@@ -166,6 +166,7 @@ def test_every_dashboard_panel_has_data(cluster: Cluster, tmp_path: Path) -> Non
         prometheus.stop()
 
 
+@pytest.mark.full
 def test_failover_and_restart_are_counted(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory(PROPERTIES)
     fill_topic(cluster)
@@ -197,6 +198,7 @@ def read_lines(broker: BrokerProcess, *names: str) -> list[tuple[str, str]]:
     return [(each["level"], each["detail"]) for each in report["checks"] if each["name"] in names]
 
 
+@pytest.mark.full
 def test_every_member_reports_a_stopped_member_and_a_missing_standby(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory(PROPERTIES)
     assert cluster[3].stop() == 0

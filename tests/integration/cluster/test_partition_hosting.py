@@ -347,6 +347,7 @@ def test_moves_under_load_neither_lose_nor_repeat_nor_reorder_records(cluster: C
         assert read_values(client, "busy") == sent
 
 
+@pytest.mark.full
 def test_two_failovers_before_an_offload_lose_nothing(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory(
         {**PROPERTIES, "odradek.cluster.wal.inline.bytes.per.second": "500000"}, has_file_store=True
@@ -448,6 +449,7 @@ def test_broker_without_a_lease_serves_records_but_no_end_offsets(cluster_factor
         cluster.close()
 
 
+@pytest.mark.full
 def test_broker_with_a_hung_disk_exits_and_its_successor_has_the_records(
     tmp_path: Path, postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.support.brokers.cluster import TIMEOUT_S, ClusterFactory
 from tests.support.brokers.process import BrokerFactory
 from tests.support.clients import cli
@@ -82,6 +84,7 @@ def test_damaged_cluster_is_exported_and_repaired(
     broker.log_path.unlink()
 
 
+@pytest.mark.full
 def test_outdated_database_is_restored_and_then_repaired(cluster_factory: ClusterFactory, tmp_path: Path) -> None:
     cluster = cluster_factory(
         {"odradek.cluster.snapshot.interval.ms": "1000", "log.retention.ms": "-1"}, size=1, has_file_store=True

@@ -213,6 +213,7 @@ def check_consoles(cluster: Cluster, *, is_upgraded: bool) -> None:
             urlopen(f"http://{broker.host}:{broker.http_port}{path}", timeout=TIMEOUT_S).close()
 
 
+@pytest.mark.full
 @pytest.mark.jvm
 @pytest.mark.timeout(900)
 def test_applications_see_no_error_in_a_rolling_upgrade(

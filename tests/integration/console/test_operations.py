@@ -40,6 +40,7 @@ def run_in_browser(case: Case, scene: Scene, browser: Browser) -> None:
             expect(errors).to_have_count(0)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("case", [*data_operations.CASES, *security_operations.CASES], ids=lambda case: case.id)
 def test_both_interfaces_agree(case: Case, browser: Browser, request: pytest.FixtureRequest, unique: str) -> None:
     deployment = request.getfixturevalue(case.deployment)

@@ -91,6 +91,7 @@ def test_from_the_topic_list_to_retention_and_groups(deployment: Deployment, use
         assert [page.request.get(path).status for path in paths] == [403, 404, 404]
 
 
+@pytest.mark.sampled(one_in=2)
 def test_every_member_and_owner_is_reachable(deployment: Deployment, user_page: Page) -> None:
     page, topic, count = user_page, "pages-large", 55
     deployment.allow(topic, TOPIC_DESCRIBE, GROUP_DESCRIBE)
@@ -121,6 +122,7 @@ def test_every_member_and_owner_is_reachable(deployment: Deployment, user_page: 
             assert not any(member.leave().error_code for member in members)
 
 
+@pytest.mark.sampled(one_in=2)
 def test_share_group(deployment: Deployment, user_page: Page) -> None:
     name = "pages-queue"
     deployment.allow(name, TOPIC_DESCRIBE, GROUP_DESCRIBE)
@@ -142,6 +144,7 @@ def wait_for_metrics(deployment: Deployment, page: Page, *samples: str) -> None:
     eventually(lambda: all(map(scrape().__contains__, samples)), timeout_s=TIMEOUT_S)
 
 
+@pytest.mark.sampled(one_in=2)
 def test_streams_group(deployment: Deployment, user_page: Page) -> None:
     page = user_page
     deployment.allow("pages-streams", TOPIC_READ, GROUP_READ)

@@ -206,6 +206,7 @@ def test_monitoring_resources_hold_the_rules_and_dashboards(manifests: Manifests
     assert endpoint["scheme"] == "https" and "basicAuth" in endpoint
 
 
+@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_kubernetes_installs_upgrades_and_spreads_the_pods(tmp_path: Path) -> None:
     with run_control_plane(tmp_path) as plane:

@@ -108,6 +108,7 @@ def run_admin_command(pod: Container, command: str) -> str:
     return output.decode()
 
 
+@pytest.mark.full
 def test_default_release_serves_other_namespaces_and_keeps_its_records(podman: Podman, tmp_path: Path) -> None:
     release = Release(podman, tmp_path, "")
     assert release.list_addresses(f"-b{HOST}") == [f"odradek-0.{HOST}:9092"]
@@ -154,6 +155,7 @@ def test_secure_cluster_serves_internal_and_external_clients(
         assert not any(text in log for text in ("odradek: warning", *PASSWORDS.values())), log
 
 
+@pytest.mark.full
 def test_user_of_the_guide_has_only_its_acls(podman: Podman, tmp_path: Path) -> None:
     release = Release(podman, tmp_path, "secure external")
     for command in re.findall(r"^admin (.*)", GUIDE, re.MULTILINE):

@@ -166,18 +166,32 @@ def list_faults() -> list[tuple[str, str]]:
     return sized([("silence", PRIMARY)], full=faults)
 
 
-def test_cluster_survives_the_loss_of_machines(tmp_path: Path) -> None:
-    """The sample has one fault and two libraries. The full size has 20 faults and four libraries."""
+def create_cluster(servers: list[Server]) -> dict[str, str]:
+    """Follow the page as far as the first user, and return the database role of each machine."""
+    first = servers[0]
+    install_patroni(servers)
+    paste(first, next(block for block in read_section("Create the first member") if "patroni" in block))
+    add_members(servers, servers[1:])
+    roles = wait_until_redundant(servers, ignores_other_checks=False)
+    paste(first, read_section("Check the cluster")[0].strip() + " || test $? = 1")  # a pure build warns
+    paste(first, read_section("Connect an application")[0])
+    check_units(servers)
+    return roles
+
+
+def test_cluster_becomes_redundant_and_serves_a_new_client(tmp_path: Path) -> None:
     with run_cluster_servers(tmp_path, DEBIAN_SUITE) as servers:
-        first = servers[0]
-        install_patroni(servers)
-        paste(first, next(block for block in read_section("Create the first member") if "patroni" in block))
-        add_members(servers, servers[1:])
-        roles = wait_until_redundant(servers, ignores_other_checks=False)
-        paste(first, read_section("Check the cluster")[0].strip() + " || test $? = 1")  # a pure build warns
-        check_units(servers)
-        paste(first, read_section("Connect an application")[0])
-        with run_applications(first, tmp_path) as workload:
+        create_cluster(servers)
+        copy_client_files(servers[0], tmp_path)
+        check_new_client(servers[0])
+
+
+@pytest.mark.full
+def test_cluster_survives_the_loss_of_machines(tmp_path: Path) -> None:
+    """The full size has 20 faults and four libraries. If it is only named, it has one fault and two libraries."""
+    with run_cluster_servers(tmp_path, DEBIAN_SUITE) as servers:
+        roles = create_cluster(servers)
+        with run_applications(servers[0], tmp_path) as workload:
             for fault, target in list_faults():
                 inject(fault, target, servers, roles, workload)
                 start_s = time.time()

@@ -78,6 +78,7 @@ def test_backup_of_a_container(tmp_path: Path) -> None:
     assert [path.stat().st_mode & 0o777 for path in tmp_path.glob("backup-*.tar")] == [0o600]
 
 
+@pytest.mark.full
 @pytest.mark.image
 def test_secured_compose_example_keeps_its_users_and_records(tmp_path: Path) -> None:
     service = read(DOCKER / "secure" / "compose.yaml")["services"]["broker"]
@@ -105,6 +106,7 @@ def test_secured_compose_example_keeps_its_users_and_records(tmp_path: Path) -> 
     assert offsets == "orders:0:2\n"
 
 
+@pytest.mark.full
 @pytest.mark.image
 def test_an_installation_from_the_host_runs_in_the_image(tmp_path: Path) -> None:
     start, daily = code_blocks("how-to/production", heading="Run it in a container")

@@ -229,6 +229,7 @@ def test_kafka_scripts_are_installed_and_work(make_container: ContainerFactory, 
     assert len(container.run("kafka-storage", "random-uuid").strip()) == 22
 
 
+@pytest.mark.full
 def test_health_checks_of_other_images_pass_only_while_the_broker_runs(
     make_container: ContainerFactory, config: ContainerConfig
 ) -> None:
@@ -258,6 +259,7 @@ def test_health_checks_of_other_images_pass_only_while_the_broker_runs(
     assert find_passing(*checks, f"cub kafka-ready -b {config.bootstrap} 2 0") == checks
 
 
+@pytest.mark.full
 def test_init_container_waits_for_the_broker(make_container: ContainerFactory, config: ContainerConfig) -> None:
     init = make_container()
     init.start("kafka-topics.sh", "--bootstrap-server", config.bootstrap, "--create", "--topic", "t")
@@ -268,6 +270,7 @@ def test_init_container_waits_for_the_broker(make_container: ContainerFactory, c
         client.wait_for_topic("t", 1)
 
 
+@pytest.mark.full
 def test_confluent_command_can_format_the_storage_and_add_properties(
     make_container: ContainerFactory, config: ContainerConfig
 ) -> None:
@@ -294,6 +297,7 @@ def test_bitnami_init_scripts_stop_startup(
     assert "/docker-entrypoint-initdb.d/acls.sh" in container.log_text()
 
 
+@pytest.mark.full
 def test_segments_are_copied_to_the_remote_volume_and_to_s3(
     make_container: ContainerFactory, s3_location: S3Location, tmp_path: Path
 ) -> None:
@@ -361,6 +365,7 @@ def test_bitnami_variables_and_volume_are_used(
     assert (volume / "kafka/data/t-0").is_dir()
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("run", ["/etc/kafka/docker/run", "/etc/confluent/docker/run"])
 def test_injected_script_can_start_broker(
     make_container: ContainerFactory, config: ContainerConfig, tmp_path: Path, run: str

@@ -23,10 +23,10 @@ from tests.support.checkers.guides import code_blocks, parse_blocks
 from tests.support.clients.client_host import ClientHost
 from tests.support.clients.raw_client import eventually
 from tests.support.clients.upgrade_workload import PARTITION_COUNT, TOPICS, UpgradeWorkload
-from tests.support.runner.sweeps import IS_FULL_SIZE
+from tests.support.runner.sweeps import IS_FULL_SIZE, sized
 from tests.support.services.systemd import HOST_NAME, SERVER_ADDRESS, TIMEOUT_S, Server, run_server
 
-pytestmark = [pytest.mark.image, pytest.mark.jvm, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.image, pytest.mark.jvm, pytest.mark.timeout(sized(1800, full=3600))]
 
 RELEASE_0_4_0, NEXT_VERSION = "7628f751", "99.0.0"
 LOGIN = "--command-config /srv/odradek/admin.properties"
@@ -192,7 +192,8 @@ def test_install_upgrade_roll_back_and_uninstall(tmp_path: Path, monkeypatch: py
         assert [*server.root.glob("srv/odradek/data/target-0/*.log")]
 
 
-@pytest.mark.parametrize("suite", [pytest.param("bookworm", marks=pytest.mark.full), "trixie"])
+@pytest.mark.full
+@pytest.mark.parametrize("suite", ["bookworm", "trixie"])
 def test_installation_of_0_4_0_gets_the_new_units(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suite: str) -> None:
     monkeypatch.chdir(tmp_path)
     with run_server(tmp_path, suite, is_minimal=True) as server:

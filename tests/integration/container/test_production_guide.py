@@ -17,6 +17,7 @@ from tests.support.brokers.container_image import DEBIAN_SUITE
 from tests.support.brokers.process import ROOT
 from tests.support.checkers.guides import code_blocks
 from tests.support.clients.raw_client import eventually
+from tests.support.runner.sweeps import sized
 from tests.support.services import java
 from tests.support.services.prometheus_server import require_tool
 from tests.support.services.systemd import DEBIAN_SUITES, TIMEOUT_S, Server, run_server
@@ -173,7 +174,7 @@ def check_restore_from_restic(server: Server) -> None:
     server.run("systemctl is-enabled odradek; systemctl is-enabled odradek-backup.timer")
 
 
-@pytest.mark.parametrize("suite", DEBIAN_SUITES)
+@pytest.mark.parametrize("suite", sized([DEBIAN_SUITE], full=[*DEBIAN_SUITES]))
 def test_five_commands_survive_a_reboot_a_renewal_and_a_restore(tmp_path: Path, kcat: str, suite: str) -> None:
     [set_up] = code_blocks(GUIDE, heading="Set up the server")
     assert len(set_up.splitlines()) <= 5

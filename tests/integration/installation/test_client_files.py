@@ -306,6 +306,7 @@ def test_only_the_producer_files_have_more_than_the_connection_settings(servers:
     assert ("connections.max.idle.ms" in transactional) == ("," in servers)
 
 
+@pytest.mark.full
 @pytest.mark.jvm
 def test_a_java_consumer_waits_for_a_topic_that_it_may_not_create(server: Server) -> None:
     server.run("users", "create", "early", "--consume", "late", "--group", "early")

@@ -239,6 +239,7 @@ def test_every_unit_of_a_member_succeeds(machines: list[Machine], url: str) -> N
     subprocess.run(command, shell=True, check=True)
 
 
+@pytest.mark.full
 def test_a_single_node_grows_into_a_cluster_and_goes_back(machines: list[Machine], url: str) -> None:
     first, second, _ = machines
     first.create("--schema-registry", registry_port := free_port())
@@ -296,6 +297,7 @@ main(sys.argv[1:])"""
     assert consume("shop") == ["a", "b", "c", "d"] and consume("shop", "--group", "shop") == ["d"]
 
 
+@pytest.mark.full
 def test_members_share_a_bucket(machines: list[Machine], url: str, s3_location: S3Location) -> None:
     first, second, _ = machines
     variables = "".join(f"{name}={value}\n" for name, value in s3_location.environment.items())
@@ -386,6 +388,7 @@ def test_a_damaged_join_file_creates_nothing(machines: list[Machine], url: str, 
     assert not second.directory.exists()
 
 
+@pytest.mark.full
 def test_status_follows_the_standbys_of_the_database(machines: list[Machine]) -> None:
     first, second, _ = machines
     with ExitStack() as stack:

@@ -115,6 +115,7 @@ def test_the_lock_of_another_user_is_kept(monkeypatch: pytest.MonkeyPatch) -> No
         assert lock in os.listdir("repository/locks")
 
 
+@pytest.mark.full
 def test_a_week_is_kept_and_a_worse_backup_expires_nothing(tmp_path: Path) -> None:
     terminal = Terminal(tmp_path)
     init = f"odradek init site --host 127.0.0.1 {terminal.port_options} --user {os.geteuid()} {' '.join(OPTIONS)}"
