@@ -13,7 +13,7 @@ from avro.constants import NAMED_TYPES, PRIMITIVE_TYPES
 from avro.name import Names
 from avro.schema import NamedSchema, RecordSchema, Schema, make_avsc_object
 
-from odradek.broker.schemas.formats.avro_values import decode_value, encode_value, get_type_name, has_valid_default
+from odradek.broker.schemas.formats.avro_values import ValueReader, encode_value, get_type_name, has_valid_default
 from odradek.broker.schemas.formats.model import InvalidSchema, InvalidValue, SchemaSource
 from odradek.broker.schemas.formats.text import (
     COMMENT,
@@ -76,8 +76,15 @@ class AvroSchema:
 
     def decode(self, payload: bytes) -> Any:
         """See `ParsedSchema.decode`."""
-        with report_as(InvalidValue):
-            return decode_value(self._schema, payload)
+        try:
+            return self._reader.read(payload)
+        except Exception:
+            with report_as(InvalidValue):  # entering it for each payload would take a fifth of the time
+                raise
+
+    @cached_property
+    def _reader(self) -> ValueReader:
+        return ValueReader(self._schema)
 
     def read_message_name(self, payload: bytes) -> str:
         """Return no name, because the schema has one root type."""

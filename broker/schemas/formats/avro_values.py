@@ -9,6 +9,7 @@ import math
 import re
 import reprlib
 import struct
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Context, Decimal, Inexact, InvalidOperation
@@ -45,22 +46,8 @@ def get_type_name(schema: Any) -> str:
     return str(getattr(schema, "fullname", schema.type))
 
 
-def decode_value(schema: Schema, payload: bytes) -> Any:
-    """Convert a whole payload to a JSON value."""
-    if schema.type == "bytes":  # Confluent's serializers omit the length
-        return _format_bytes(schema, payload)
-    stream = BytesIO(payload)
-    try:
-        value = _Reader(stream, _MAX_VALUES_PER_BYTE * len(payload) + _MAX_EXTRA_VALUES).read(schema)
-    except (EOFError, TypeError, struct.error):  # fastavro raises TypeError within a varint
-        raise InvalidValue("the payload ends within a value") from None
-    if stream.tell() < len(payload):
-        raise InvalidValue(f"the payload has {len(payload) - stream.tell()} bytes after the value")
-    return value
-
-
 def encode_value(schema: Schema, value: Any, *, truncate_times: bool = False) -> bytes:
-    """Reverse `decode_value`. A time that is more precise than its type is rejected, unless it may be truncated."""
+    """Reverse `ValueReader`. A time that is more precise than its type is rejected, unless it may be truncated."""
     stream = BytesIO()
     _Writer(stream, truncate_times=truncate_times).write(schema, value, "")
     return _parse_bytes(schema, value) if schema.type == "bytes" else stream.getvalue()
@@ -86,61 +73,142 @@ def _find_wrapped_branch(union: Any, value: Any) -> int | None:
     return None
 
 
-class _Reader:
-    def __init__(self, stream: BytesIO, max_values: int) -> None:
-        self._decoder: Any = BinaryDecoder(stream)  # type: ignore[no-untyped-call]
-        self._remaining_values = max_values
+class ValueReader:
+    """Converts payloads to JSON values, with one function for each type of the schema. Not thread-safe."""
 
-    def read(self, schema: Any) -> Any:
-        self._remaining_values -= 1
+    def __init__(self, schema: Schema) -> None:
+        self._schema = schema
+        self._stream = BytesIO()
+        self._decoder: Any = BinaryDecoder(self._stream)  # type: ignore[no-untyped-call]
+        self._remaining_values = 0
+        self._record_readers: dict[int, Callable[[], Any]] = {}  # by the identity of the type, which may be recursive
+        self._incomplete_records: list[tuple[Any, list[tuple[str, Callable[[], Any]]]]] = []
+        self._read_root = self._create_reader(schema)
+        while self._incomplete_records:
+            record, fields = self._incomplete_records.pop()
+            fields += [(field.name, self._create_reader(field.type)) for field in record.fields]
+
+    def read(self, payload: bytes) -> Any:
+        """Convert a whole payload to a JSON value."""
+        if self._schema.type == "bytes":  # Confluent's serializers omit the length
+            return _format_bytes(self._schema, payload)
+        stream = self._stream
+        stream.write(payload)
+        stream.seek(0)
+        self._remaining_values = _MAX_VALUES_PER_BYTE * len(payload) + _MAX_EXTRA_VALUES - 1
+        try:
+            value = self._read_root()
+            if stream.tell() < len(payload):
+                raise InvalidValue(f"the payload has {len(payload) - stream.tell()} bytes after the value")
+        except (EOFError, TypeError, struct.error):  # fastavro raises TypeError within a varint
+            raise InvalidValue("the payload ends within a value") from None
+        finally:
+            stream.truncate(stream.seek(0))
+        return value
+
+    def _count_values(self, count: int) -> None:
+        self._remaining_values -= count
         if self._remaining_values < 0:
             raise InvalidValue("the payload has too many values for its size")
+
+    def _create_reader(self, schema: Any) -> Callable[[], Any]:
         decoder = self._decoder
         match schema.type:
             case "string":
-                return decoder.read_utf8()
+                return lambda: decoder.read_bytes().decode()
             case "int" | "long":
-                if not _is_in_range(schema, number := decoder.read_long()):
-                    raise InvalidValue(f"a number is out of range for {schema.type}")
-                return _format_time(schema, number)
+                return self._create_integer_reader(schema)
             case "union":
-                return self._read_union(schema)
+                return self._create_union_reader(schema)
             case "record":
-                return {field.name: self.read(field.type) for field in schema.fields}
+                return self._record_readers.get(id(schema)) or self._create_record_reader(schema)
             case "boolean":
-                return decoder.read_boolean()
+                return lambda: decoder.read_boolean()
             case "float" | "double":
-                number = decoder.read_double() if schema.type == "double" else _round_float(decoder.read_float())
-                return number if math.isfinite(number) else json.dumps(number)
+                read = decoder.read_double if schema.type == "double" else lambda: _round_float(decoder.read_float())
+                return lambda: number if math.isfinite(number := read()) else json.dumps(number)
             case "enum":
-                return schema.symbols[self._read_index(len(schema.symbols))]
+                symbols = schema.symbols
+                return lambda: symbols[self._read_index(len(symbols))]
             case "bytes":
-                return _format_bytes(schema, decoder.read_bytes())
+                return lambda: _format_bytes(schema, decoder.read_bytes())
             case "fixed":
-                return _format_bytes(schema, decoder.read_fixed(schema.size))
+                return lambda: _format_bytes(schema, decoder.read_fixed(schema.size))
             case "array":
-                decoder.read_array_start()
-                return [self.read(schema.items) for _ in decoder.iter_array()]
+                return self._create_array_reader(self._create_reader(schema.items))
             case "map":
-                decoder.read_map_start()
-                return {decoder.read_utf8(): self.read(schema.values) for _ in decoder.iter_map()}
-        return None
+                return self._create_map_reader(self._create_reader(schema.values))
+        return lambda: None
+
+    def _create_integer_reader(self, schema: Any) -> Callable[[], int | str]:
+        read_long, limit = self._decoder.read_long, 1 << (31 if schema.type == "int" else 63)
+        is_time = (schema.type, str(schema.get_prop("logicalType"))) in _TIME_UNITS
+
+        def read() -> int | str:
+            number: int = read_long()
+            if not -limit <= number < limit:
+                raise InvalidValue(f"a number is out of range for {schema.type}")
+            return _format_time(schema, number) if is_time else number
+
+        return read
+
+    def _create_record_reader(self, record: Any) -> Callable[[], dict[str, Any]]:
+        fields: list[tuple[str, Callable[[], Any]]] = []
+
+        def read() -> dict[str, Any]:
+            self._count_values(len(fields))
+            return {name: read_field() for name, read_field in fields}
+
+        self._record_readers[id(record)] = read
+        self._incomplete_records.append((record, fields))
+        return read
+
+    def _create_array_reader(self, read_item: Callable[[], Any]) -> Callable[[], list[Any]]:
+        def read() -> list[Any]:
+            items = []
+            self._decoder.read_array_start()
+            for _ in self._decoder.iter_array():
+                self._count_values(1)
+                items.append(read_item())
+            return items
+
+        return read
+
+    def _create_map_reader(self, read_value: Callable[[], Any]) -> Callable[[], dict[str, Any]]:
+        def read() -> dict[str, Any]:
+            members = {}
+            self._decoder.read_map_start()
+            for _ in self._decoder.iter_map():
+                name = self._decoder.read_utf8()
+                self._count_values(1)
+                members[name] = read_value()
+            return members
+
+        return read
+
+    def _create_union_reader(self, union: Any) -> Callable[[], Any]:
+        """Wrap a value only if `_Writer` could otherwise select another branch."""
+        readers = [self._create_reader(branch) for branch in union.schemas]
+        first_non_null = next((index for index, branch in enumerate(union.schemas) if branch.type != "null"), 0)
+
+        def read() -> Any:
+            index = self._read_index(len(readers))
+            self._count_values(1)
+            value = readers[index]()
+            if value is None or (index == first_non_null and not isinstance(value, dict)):
+                return value
+            is_ambiguous = _find_wrapped_branch(union, value) is not None or any(
+                branch.type != "null" and _is_writable(branch, value) for branch in union.schemas[:index]
+            )
+            return {get_type_name(union.schemas[index]): value} if is_ambiguous else value
+
+        return read
 
     def _read_index(self, count: int) -> int:
         index: int = self._decoder.read_long()
         if not 0 <= index < count:
             raise InvalidValue("the index of a union branch or an enum symbol is out of range")
         return index
-
-    def _read_union(self, union: Any) -> Any:
-        """Wrap the value only if `_Writer` could otherwise select another branch."""
-        index = self._read_index(len(union.schemas))
-        value = self.read(union.schemas[index])
-        is_ambiguous = value is not None and (
-            _find_wrapped_branch(union, value) is not None
-            or any(branch.type != "null" and _is_writable(branch, value) for branch in union.schemas[:index])
-        )
-        return {get_type_name(union.schemas[index]): value} if is_ambiguous else value
 
 
 class _Writer:
@@ -253,10 +321,9 @@ def _round_float(number: float) -> float:
 
 
 def _format_time(schema: Any, number: int) -> int | str:
-    """Return ISO 8601, or the number if it is not a time or is out of range."""
+    """Return ISO 8601, or the number if it is out of range."""
     logical_type = str(schema.get_prop("logicalType"))
-    if not (unit := _TIME_UNITS.get((schema.type, logical_type))):
-        return number
+    unit = _TIME_UNITS[schema.type, logical_type]
     try:
         text = (_EPOCH + number * unit).isoformat(timespec="milliseconds" if unit == _MILLISECOND else "microseconds")
     except OverflowError:
