@@ -101,6 +101,7 @@ nav:
       - reference/lifecycle.md
       - reference/benchmarks.md
       - reference/benchmarks-details.md
+      - reference/benchmarks-tools.md
       - reference/glossary.md
   - Design:
       - design/architecture.md

@@ -41,6 +41,7 @@ SUITES = {
     "compare": Suite("compare", "this checkout against another one (4 minutes)", rounds=7, is_pinned=True),
     "journal": Suite("journal", "the cost of the journal (3 minutes)", "loadgen", rounds=3),
     "backup": Suite("backup", "a backup against tar on a stopped copy (5 minutes, 15 GB)", rounds=3),
+    "interfaces": Suite("interfaces.suite", "the tools against kcat and other peers (10 minutes)", rounds=3),
     "scheduled": Suite("scheduled.suite", "scheduled delivery", is_pinned=True),
     "isolation": Suite("isolation.suite", "the effect of hostile loads on another client", is_scalable=False),
     "disks": Suite("disks", "the cost of disk isolation", "loadgen rdkafka-produce", rounds=7),

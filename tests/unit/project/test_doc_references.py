@@ -33,7 +33,7 @@ FOREIGN_NAME = re.compile(
     | fetch.min.bytes | linger.ms | max.in.flight.requests.per.connection | max.poll.(interval.ms|records)
     | max.task.idle.ms | metadata.recovery.strategy | reconnect.backoff.max.ms | repartition.purge.interval.ms
     | transaction.timeout.ms | replication.factor
-    | schema.registry.ssl.ca.location
+    | schema.registry.ssl.ca.location | fetch.wait.max.ms | queued.(min.messages|max.messages.kbytes)
     # Configs of MirrorMaker 2 and of Kafka's plugins
     | (old|new|emit|sync)\..+ | (checkpoints.topic|heartbeats.topic|\w+.storage).replication.factor
     | offset.flush.interval.ms | offset.lag.max | replication.policy.class | remote.log.metadata.topic.num.partitions
