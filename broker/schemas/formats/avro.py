@@ -13,7 +13,9 @@ from avro.constants import NAMED_TYPES, PRIMITIVE_TYPES
 from avro.name import Names
 from avro.schema import NamedSchema, RecordSchema, Schema, make_avsc_object
 
-from odradek.broker.schemas.formats.avro_values import ValueReader, encode_value, get_type_name, has_valid_default
+from odradek.broker.schemas.formats.avro_types import get_type_name
+from odradek.broker.schemas.formats.avro_values import ValueReader
+from odradek.broker.schemas.formats.avro_writer import ValueWriter, has_valid_default
 from odradek.broker.schemas.formats.model import InvalidSchema, InvalidValue, SchemaSource
 from odradek.broker.schemas.formats.text import (
     COMMENT,
@@ -91,9 +93,17 @@ class AvroSchema:
         return ""
 
     def encode(self, value: Any, message_name: str = "", *, truncate_times: bool = False) -> bytes:
-        """See `ParsedSchema.encode` and `encode_value`."""
+        """See `ParsedSchema.encode`."""
+        return self.encode_all([value], truncate_times=truncate_times)[0]
+
+    def encode_all(self, values: Iterable[Any], *, truncate_times: bool = False) -> list[bytes]:
+        """See `ValueWriter.encode_all`."""
         with report_as(InvalidValue):
-            return encode_value(self._schema, value, truncate_times=truncate_times)
+            return self._writer.encode_all(values, truncate_times=truncate_times)
+
+    @cached_property
+    def _writer(self) -> ValueWriter:
+        return ValueWriter(self._schema)
 
 
 class _FullNames(Names):

@@ -37,8 +37,11 @@ def fit_float(number: object, path: str, *, is_double: bool) -> float:
 
     A 32-bit float therefore holds 0.1 and 0.10000000149, but not 0.1000000001 or 16777217.
     """
-    if is_double and isinstance(number, float) and float.__repr__(number) == repr(number):
-        return float(number)
+    if is_double and (isinstance(number, float) or type(number) is int):
+        if len(text := repr(number)) < 16 and 1e-300 < abs(nearest := float(number)) < 1e300:
+            return nearest  # a double holds any 15 digits
+        if isinstance(number, float) and float.__repr__(number) == text:
+            return float(number)
     exact = Decimal(str(number))
     nearest = float(exact) if is_double else array("f", [float(exact)])[0]
     if exact.is_finite() and exact != Decimal(repr(nearest)):
