@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from odradek._extras import require_extras
-from odradek._json import parse_json, serialize_json
+from odradek._json import parse_json_texts, serialize_json
 from odradek.broker.schemas.formats.model import (
     AVRO,
     JSON,
@@ -99,7 +99,7 @@ def reencode(source: SchemaSource, payload: bytes, json_text: bytes) -> bytes:
             return payload
         encode(source, json_text)  # only validates, so that the white space is kept
         return json_text
-    schema, value = _parse(source), _parse_value(json_text)
+    schema, [value] = _parse(source), _parse_values([json_text])
     original, edited = encode_json(schema.decode(payload)), serialize_json(value).encode(errors="backslashreplace")
     if edited == original:
         return payload
@@ -115,16 +115,28 @@ def reencode(source: SchemaSource, payload: bytes, json_text: bytes) -> bytes:
     return schema.encode(value, schema.read_message_name(payload))
 
 
+def reencode_all(source: SchemaSource, edits: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
+    """Apply `reencode` to pairs of a payload and its edited JSON."""
+    return [reencode(source, *edit) for edit in edits]
+
+
 def encode(source: SchemaSource, json_text: bytes, message_name: str = "", truncate_times: bool = False) -> bytes:
     """Convert JSON to the bytes that follow the schema id. See `ParsedSchema.encode`."""
-    schema, value = _parse(source), _parse_value(json_text)
+    return encode_all(source, [json_text], message_name, truncate_times)[0]
+
+
+def encode_all(
+    source: SchemaSource, json_texts: Sequence[bytes], message_name: str = "", truncate_times: bool = False
+) -> list[bytes]:
+    """Like `encode` for many values. Raises InvalidValue for any one of those that are invalid."""
+    schema, values = _parse(source), _parse_values(json_texts)
     if source.schema_type == AVRO:
-        return cast("AvroSchema", schema).encode(value, truncate_times=truncate_times)
-    return schema.encode(value, message_name)
+        return cast("AvroSchema", schema).encode_all(values, truncate_times=truncate_times)
+    return [schema.encode(value, message_name) for value in values]
 
 
-def _parse_value(json_text: bytes) -> Any:
+def _parse_values(json_texts: Sequence[bytes]) -> list[Any]:
     try:
-        return parse_json(json_text)
+        return parse_json_texts(json_texts)
     except (ValueError, RecursionError) as error:
         raise InvalidValue(f"the value is not JSON: {error}") from None

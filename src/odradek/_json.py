@@ -6,7 +6,7 @@ import json
 import math
 import operator
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from decimal import Decimal, InvalidOperation
 from functools import cache
@@ -64,6 +64,16 @@ def parse_json(text: bytes | str, parse_constant: Callable[[str], Any] | None = 
     """Like `json.loads`, but keep the text of numbers, and raise ValueError if an object repeats a name."""
     decoded = text if isinstance(text, str) else text.decode(json.detect_encoding(text), "surrogatepass")
     return _get_decoder(parse_constant).decode(decoded)
+
+
+def parse_json_texts(texts: Sequence[bytes]) -> list[Any]:
+    """Apply `parse_json` to each text, with less overhead if all of them are valid and in UTF-8."""
+    with suppress(ValueError, RecursionError):
+        decoded = [text.strip(b" \t\r\n").decode() for text in texts]
+        values, ends = zip(*map(_get_decoder(None).raw_decode, decoded), strict=True)
+        if ends == tuple(map(len, decoded)):
+            return list(values)
+    return list(map(parse_json, texts))
 
 
 @cache
