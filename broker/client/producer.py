@@ -6,14 +6,15 @@ then resends the failed batches in their original order.
 
 With acks=all, the broker detects duplicates by producer id and sequence number (KIP-98). A batch that fails permanently
 leaves a gap in the sequence numbers. The broker would reject later batches because of the gap, so they are sent under a
-new producer id.
+new producer id. A broker accepts any sequence number from a producer that it does not know yet, so a partition's second
+batch waits for the response to its first.
 
 After a restart, a broker may recognise only a producer's last batch, and reject retries of earlier ones as out of
 order. Such a batch counts as delivered once a later one is acknowledged.
 
 Example:
     with TopicProducer(client, "topic", TopicProducerConfig()) as producer:
-        producer.send(key, value, headers)
+        producer.send(RecordColumns.from_values([b"a", b"b"]))
     print(producer.failed_count, producer.first_error)
 """
 
@@ -21,11 +22,13 @@ from __future__ import annotations
 
 import os
 import time
-from collections import deque
+from bisect import bisect_right
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import NamedTuple
+from itertools import accumulate
+from typing import Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import NO_LEADER
@@ -37,20 +40,17 @@ from odradek.broker.client.errors import (
     is_retriable,
     raise_for_error,
 )
+from odradek.broker.client.record_columns import RecordColumns
 from odradek.broker.client.requests import ACKS_ALL, ACKS_NONE, build_produce, parse_produce
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.init_producer_id import InitProducerIdRequest
 from odradek.protocol.messages.produce import PartitionProduceResponse
-from odradek.protocol.records.builder import build_batch
-from odradek.protocol.records.key_value import build_key_value_batch
+from odradek.protocol.records.batch import MAGIC_V2, NO_LEADER_EPOCH, BatchHeader
+from odradek.protocol.records.builder import assemble_batch, encode_records
+from odradek.protocol.records.compression import compress
 from odradek.protocol.records.partitioner import partition_for_key
 
 KEY_CACHE_SIZE = 8192
-
-Headers = Sequence[tuple[str, bytes | None]]
-ProducerRecord = tuple[bytes | None, bytes | None, Headers | None]
-TimestampedRecord = tuple[bytes | None, bytes | None, Headers | None, int]
-
 MAX_IN_FLIGHT = 5
 """Maximum in-flight requests per broker. A broker detects duplicates only among a producer's last five batches."""
 RECORD_OVERHEAD_BYTES = 16
@@ -71,7 +71,7 @@ class TopicProducerConfig(NamedTuple):
     codec: int = 0
     batch_size_bytes: int = 64 << 10
     max_request_size_bytes: int = 1 << 20
-    """Maximum size of a single record."""
+    """Maximum size of a single record. A request of this size gets no further batch."""
     retries: int = MAX_SEQUENCE
     delivery_timeout_s: float = 120.0
     max_block_s: float = 60.0
@@ -90,7 +90,6 @@ class ProducerBatch:
         "error_message",
         "estimated_size_bytes",
         "failed_attempts",
-        "line_numbers",
         "may_be_appended",
         "partition",
         "records",
@@ -103,8 +102,7 @@ class ProducerBatch:
         self.partition = partition
         self.timestamp_ms = timestamp_ms
         self.deadline_s = deadline_s
-        self.records: list[ProducerRecord | TimestampedRecord] = []
-        self.line_numbers: list[int] = []  # one per record
+        self.records: Any = RecordColumns([], [], [], [], [], [])
         self.rejected_index = 0  # the first record that the broker has reported as invalid, if any
         self.estimated_size_bytes = 0
         self.send_order = (0, 0)  # (batch number, index of this part's first record if the batch was split)
@@ -116,12 +114,11 @@ class ProducerBatch:
 
     def split(self) -> list[ProducerBatch]:
         """Split the batch in half after the broker rejected it as too large."""
-        middle = len(self.records) // 2
+        middle = self.records.record_count // 2
         parts = []
-        for start, records in ((0, self.records[:middle]), (middle, self.records[middle:])):
+        for start, end in ((0, middle), (middle, None)):
             part = ProducerBatch(self.partition, self.timestamp_ms, self.deadline_s)
-            part.records = records
-            part.line_numbers = self.line_numbers[start : start + len(records)]
+            part.records = self.records.slice(start, end)
             part.send_order = (self.send_order[0], self.send_order[1] + start)
             part.base_sequence = (
                 self.base_sequence if self.base_sequence < 0 else _increment_sequence(self.base_sequence, start)
@@ -129,25 +126,41 @@ class ProducerBatch:
             parts.append(part)
         return parts
 
-    def encode(self, id_and_epoch: tuple[int, int], codec: int) -> bytes | bytearray:
+    def encode(self, id_and_epoch: tuple[int, int], codec: int) -> bytearray:
         """Serialize the records as a record batch."""
-        producer_id, epoch = id_and_epoch
-        if not codec and not any(record[2] or len(record) > 3 for record in self.records):
-            return build_key_value_batch(
-                [(record[0], record[1], None) for record in self.records],
-                timestamp=self.timestamp_ms,
-                producer_id=producer_id,
-                producer_epoch=epoch,
-                base_sequence=self.base_sequence,
-            )
-        return build_batch(
-            self.records,
-            timestamp=self.timestamp_ms,
-            codec=codec,
-            producer_id=producer_id,
-            producer_epoch=epoch,
+        records, count = self.records, self.records.record_count
+        if records.timestamps.count(None) == count:
+            timestamps, max_timestamp = [self.timestamp_ms] * count, self.timestamp_ms
+        else:
+            timestamps = [self.timestamp_ms if each is None else each for each in records.timestamps]
+            max_timestamp = max(timestamps)
+        header = BatchHeader(
+            base_offset=0,
+            batch_length=0,
+            partition_leader_epoch=NO_LEADER_EPOCH,
+            magic=MAGIC_V2,
+            crc=0,
+            attributes=codec,
+            last_offset_delta=count - 1,
+            base_timestamp=timestamps[0],
+            max_timestamp=max_timestamp,
+            producer_id=id_and_epoch[0],
+            producer_epoch=id_and_epoch[1],
             base_sequence=self.base_sequence,
+            record_count=count,
         )
+        payload = encode_records(records.keys, records.values, records.headers, timestamps)
+        return assemble_batch(header, compress(codec, payload) if codec else payload)
+
+
+def _estimate_sizes(records: RecordColumns) -> list[int]:
+    pairs = zip(records.keys, records.values, strict=True)
+    sizes = [RECORD_OVERHEAD_BYTES + (len(key) if key else 0) + (len(value) if value else 0) for key, value in pairs]
+    if any(records.headers):
+        for index, headers in enumerate(records.headers):
+            for name, content in headers or ():
+                sizes[index] += len(name) + len(content or b"") + 4
+    return sizes
 
 
 def _error_message(result: PartitionProduceResponse) -> str:
@@ -205,47 +218,64 @@ class TopicProducer:
         if exc_type is None:
             self.flush()
 
-    def send(
-        self,
-        key: bytes | None,
-        value: bytes | None,
-        headers: Headers | None = None,
-        timestamp_ms: int | None = None,
-        partition: int | None = None,
-        *,
-        line_number: int = 0,
+    def send(self, records: RecordColumns) -> None:
+        """Buffer records until their batch is full or `flush` is called. May block on the network.
+
+        Records without a key or a partition go to the same partition until its batch is closed. An explicit partition
+        must be less than `partition_count`.
+        """
+        sizes, max_size = _estimate_sizes(records), self._config.max_request_size_bytes
+        if max(sizes, default=0) > max_size:
+            for size, line_number in zip(sizes, records.line_numbers, strict=True):
+                if size > max_size:
+                    reason = f"a record of {size} bytes is larger than max.request.size"
+                    self._count_failed_records(1, reason, line_number)
+            return self.send(records.select([index for index, size in enumerate(sizes) if size <= max_size]))
+        counts: Iterable[tuple[int | None, int]] = [(None, len(sizes))]
+        if partitions := self._select_partitions(records):
+            order = sorted(range(len(sizes)), key=partitions.__getitem__)  # stable, so each partition keeps its order
+            records, sizes = records.select(order), [sizes[index] for index in order]
+            counts = sorted(Counter(partitions).items())
+        positions, start = list(accumulate(sizes, initial=0)), 0
+        for partition, count in counts:
+            self._append(partition, records, positions, start, start + count)
+            start += count
+        self._send_ready_batches()
+
+    def _select_partitions(self, records: RecordColumns) -> list[int] | None:
+        """Return the partition of each record, or None if no record has a key or a partition."""
+        keys, partitions = records.keys, records.partitions
+        if partitions.count(None) == len(keys) == keys.count(None):
+            return None
+        count, sticky = self.partition_count, self._sticky_partition
+        return [
+            (sticky if key is None else _cached_partition_for_key(key, count)) if partition is None else partition
+            for key, partition in zip(keys, partitions, strict=True)
+        ]
+
+    def _append(
+        self, partition: int | None, records: RecordColumns, positions: Sequence[int], start: int, end: int
     ) -> None:
-        """Buffer a record until its batch is full or `flush` is called. May block on the network.
+        """Add a range of records to the batches of a partition, and close those that are full.
 
         Args:
-            key: Record key. Records without a key go to the same partition until its batch is closed.
-            value: Record value. None is a tombstone.
-            timestamp_ms: None uses the current time.
-            partition: Overrides the partitioner. Must be less than `partition_count`.
-            line_number: The record's position in the caller's input, for `first_error_line_number`.
+            partition: None selects the sticky partition.
+            positions: For each index, the estimated size of all records before it.
         """
-        size = RECORD_OVERHEAD_BYTES + (len(key) if key else 0) + (len(value) if value else 0)
-        if headers:
-            size += sum(len(name) + len(content or b"") + 4 for name, content in headers)
-        if size > self._config.max_request_size_bytes:
-            self._count_failed_records(1, f"a record of {size} bytes is larger than max.request.size", line_number)
-            return
-        is_sticky = key is None and partition is None
-        if partition is None:
-            partition = self._sticky_partition if key is None else _cached_partition_for_key(key, self.partition_count)
-        batch = self._open_batches.get(partition)
-        if batch is not None and batch.estimated_size_bytes + size > self._config.batch_size_bytes:
-            self._close_batch(batch)
-            self._send_ready_batches()
-            if is_sticky:
-                partition = self._sticky_partition
-            batch = self._open_batches.get(partition)
-        if batch is None:
-            deadline_s = self._client.config.now_s() + self._config.delivery_timeout_s
-            batch = self._open_batches[partition] = ProducerBatch(partition, self._config.now_ms(), deadline_s)
-        batch.records.append((key, value, headers) if timestamp_ms is None else (key, value, headers, timestamp_ms))
-        batch.line_numbers.append(line_number)
-        batch.estimated_size_bytes += size
+        while start < end:
+            index = self._sticky_partition if partition is None else partition
+            if (batch := self._open_batches.get(index)) is None:
+                deadline_s = self._client.config.now_s() + self._config.delivery_timeout_s
+                batch = self._open_batches[index] = ProducerBatch(index, self._config.now_ms(), deadline_s)
+            limit = positions[start] + self._config.batch_size_bytes - batch.estimated_size_bytes
+            min_stop = start if batch.estimated_size_bytes else start + 1  # an empty batch accepts any record
+            stop = bisect_right(positions, limit, min_stop + 1, end + 1) - 1
+            for column, added in zip(batch.records, records, strict=True):
+                column += added[start:stop]
+            batch.estimated_size_bytes += positions[stop] - positions[start]
+            if stop < end:
+                self._close_batch(batch)
+            start = stop
 
     def flush(self) -> None:
         """Send all buffered records and block until each is delivered or has failed permanently."""
@@ -253,7 +283,7 @@ class TopicProducer:
             self._close_batch(batch)
         self._send_ready_batches()
         while any(self._in_flight.values()) or self._retry_batches or self._ready_batches:
-            self._receive_all()
+            self.receive_all()
             self._requeue_retries()
             self._send_ready_batches()
 
@@ -271,12 +301,13 @@ class TopicProducer:
 
     def _assign_sequence(self, batch: ProducerBatch) -> None:
         batch.base_sequence = self._next_sequence.get(batch.partition, 0)
-        self._next_sequence[batch.partition] = _increment_sequence(batch.base_sequence, len(batch.records))
+        self._next_sequence[batch.partition] = _increment_sequence(batch.base_sequence, batch.records.record_count)
 
     def _send_ready_batches(self) -> None:
         """Send all ready batches, waiting for responses when the in-flight limit is reached."""
         while self._ready_batches:
             by_leader: dict[int, dict[int, ProducerBatch]] = {}
+            request_sizes: Counter[int] = Counter()  # by leader
             deferred: deque[ProducerBatch] = deque()
             for batch in self._ready_batches:
                 leader = self._leaders.get(batch.partition, NO_LEADER)
@@ -285,8 +316,11 @@ class TopicProducer:
                     self._retry_batches.append(batch)
                 elif batch.partition in by_leader.setdefault(leader, {}):
                     deferred.append(batch)  # at most one batch per partition in a request
+                elif request_sizes[leader] >= self._config.max_request_size_bytes:
+                    deferred.append(batch)
                 else:
                     by_leader[leader][batch.partition] = batch
+                    request_sizes[leader] += batch.estimated_size_bytes
             self._ready_batches = deferred
             for leader, batches in by_leader.items():
                 self._send_to(leader, list(batches.values()))
@@ -294,7 +328,10 @@ class TopicProducer:
 
     def _send_to(self, leader: int, batches: list[ProducerBatch]) -> None:
         in_flight = self._in_flight.setdefault(leader, deque())
-        while len(in_flight) >= MAX_IN_FLIGHT:
+        partitions = {batch.partition for batch in batches}
+        while len(in_flight) >= MAX_IN_FLIGHT or any(
+            batch.base_sequence == 0 and batch.partition in partitions for request in in_flight for batch in request
+        ):
             self._receive(leader)
         if self._retry_batches:
             self._retry_batches += batches  # queue after the pending retries to preserve ordering
@@ -320,7 +357,8 @@ class TopicProducer:
 
     # --- responses
 
-    def _receive_all(self) -> None:
+    def receive_all(self) -> None:
+        """Wait for the outstanding responses, so that the client can send other requests on the same connections."""
         for leader, in_flight in self._in_flight.items():
             while in_flight:
                 self._receive(leader)
@@ -338,7 +376,7 @@ class TopicProducer:
             if batch is None:
                 continue
             batch.error_code, batch.error_message = result.error_code, _error_message(result)
-            if result.record_errors and 0 <= result.record_errors[0].batch_index < len(batch.records):
+            if result.record_errors and 0 <= result.record_errors[0].batch_index < batch.records.record_count:
                 batch.rejected_index = result.record_errors[0].batch_index
             if result.error_code in (0, ErrorCode.DUPLICATE_SEQUENCE_NUMBER):
                 self._complete_batches([*self._take_appended_retries(batch), batch])
@@ -382,7 +420,7 @@ class TopicProducer:
         batch.failed_attempts += 1
         is_too_large = batch.error_code in (ErrorCode.MESSAGE_TOO_LARGE, ErrorCode.RECORD_LIST_TOO_LARGE)
         can_retry = is_retriable(batch.error_code) or (self._is_idempotent and batch.error_code in SEQUENCE_ERRORS)
-        if is_too_large and len(batch.records) > 1:
+        if is_too_large and batch.records.record_count > 1:
             self._retry_batches += batch.split()
         elif can_retry and batch.failed_attempts <= self._config.retries:
             self._retry_batches.append(batch)
@@ -390,12 +428,12 @@ class TopicProducer:
             self._fail_batch(batch)
 
     def _complete_batches(self, batches: Iterable[ProducerBatch]) -> None:
-        self.sent_count += sum(len(batch.records) for batch in batches)
+        self.sent_count += sum(batch.records.record_count for batch in batches)
 
     def _fail_batch(self, batch: ProducerBatch) -> None:
         self._has_sequence_gap = self._is_idempotent
         reason = batch.error_message or format_error_code(batch.error_code)
-        self._count_failed_records(len(batch.records), reason, batch.line_numbers[batch.rejected_index])
+        self._count_failed_records(batch.records.record_count, reason, batch.records.line_numbers[batch.rejected_index])
 
     def _count_failed_records(self, count: int, reason: str, line_number: int) -> None:
         self.failed_count += count
@@ -412,7 +450,7 @@ class TopicProducer:
         """
         if not self._retry_batches and not self._has_sequence_gap:
             return
-        self._receive_all()
+        self.receive_all()
         retries = sorted(self._retry_batches, key=lambda batch: batch.send_order)
         self._retry_batches = []
         now_s = self._client.config.now_s()

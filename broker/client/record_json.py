@@ -13,10 +13,12 @@ from __future__ import annotations
 import base64
 import json
 from binascii import crc32
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek._json import COMPACT, has_own_spelling, parse_number, serialize_json
+from odradek.broker.client.record_columns import Headers, RecordColumns
 from odradek.protocol.records.batch import NO_TIMESTAMP, TimestampType
 from odradek.protocol.records.schema_id import SCHEMA_ID_HEADERS
 
@@ -31,10 +33,20 @@ KNOWN_FIELDS = {*INPUT_FIELDS, "topic", "offset", "timestampType", "leaderEpoch"
 }
 _CHECKSUM_ENCODER = json.JSONEncoder(sort_keys=True)
 
-SchemaEncoder = Callable[[str, int | None, bytes], bytes | None]
-"""Encodes the JSON text of a "key" or "value", given its schema id if known. Returns None if it has no schema."""
-SchemaReencoder = Callable[[str, object, bytes | None, list[tuple[str, bytes | None]], bytes], bytes | None]
-"""Also gets the original data and the headers, and encodes like the original. Returns None if that does not apply."""
+
+class EditedData(NamedTuple):
+    """A key or value that was decoded with a schema and then edited. `text` is the new JSON."""
+
+    schema_id: object
+    original: bytes | None
+    headers: Headers
+    text: bytes
+
+
+SchemaEncoder = Callable[[str, int | None, Iterable[bytes]], list[bytes] | None]
+"""Encodes JSON texts of the "key" or "value", given their schema id if known. Returns None if they have no schema."""
+SchemaReencoder = Callable[[str, Mapping[int, EditedData]], dict[int, bytes]]
+"""Encodes edits, given by their index, like their originals. Omits those to which that does not apply."""
 
 
 class InvalidRecordJson(ValueError):
@@ -46,7 +58,7 @@ class ParsedRecord(NamedTuple):
 
     key: bytes | None
     value: bytes | None
-    headers: list[tuple[str, bytes | None]]
+    headers: Headers
     timestamp: int | None = None
     partition: int | None = None
 
@@ -74,53 +86,87 @@ def format_json(message: ConsumerRecord, **overrides: object) -> bytes:
     return text.encode(errors="backslashreplace") + b"\n"
 
 
-def record_from_json(
-    document: object,
+def record_from_json(document: object) -> ParsedRecord:
+    """Convert parsed JSON to a record, or raise InvalidRecordJson."""
+    _, [value], [key], [headers], [timestamp], [partition] = records_from_json([document], [1])
+    return ParsedRecord(key, value, list(headers or ()), timestamp, partition)
+
+
+def records_from_json(
+    documents: Sequence[Any],
+    line_numbers: Sequence[int],
     encode: SchemaEncoder | None = None,
     always_encode: Collection[str] = (),
     reencode: SchemaReencoder | None = None,
-) -> ParsedRecord:
-    """Convert parsed JSON to a record, or raise InvalidRecordJson.
+) -> RecordColumns:
+    """Convert parsed JSON to records, or raise InvalidRecordJson for any one of the invalid documents.
 
     Args:
         encode: Called for keys and values that were edited after decoding, or that are neither null, text nor Base64.
         always_encode: The fields for which `encode` is also called with text and with unedited data.
         reencode: Called first for edited keys and values.
     """
-    if not isinstance(document, dict) or "value" not in document:
+    if not all([isinstance(document, dict) and "value" in document for document in documents]):
         raise InvalidRecordJson('expected an object with a "value" field, such as {"key": "k", "value": "v"}')
-    if unknown := document.keys() - KNOWN_FIELDS:
+    names: set[str] = set().union(*documents)
+    if unknown := names - KNOWN_FIELDS:
         raise InvalidRecordJson(f"unknown field {min(unknown)[:80]!r}: expected {', '.join(INPUT_FIELDS)}")
-    headers = headers_from_json(document.get("headers"))
 
-    def parse_data(field: str) -> bytes | None:
-        data, schema_id, original = (document.get(field + suffix) for suffix in ("", "SchemaId", "Original"))
-        is_unedited = isinstance(original, dict) and original.get("checksum") == _checksum(document, field)
-        if isinstance(original, dict) and field not in always_encode:
-            stored = bytes_from_json({"base64": original.get("base64")})
-            if is_unedited:
-                return stored
-            if reencode and data is not None:
-                edited = reencode(field, schema_id, stored, headers, _dump_exactly(data))
-                if edited is not None:
-                    return edited
-        is_text = isinstance(data, str) and (field not in always_encode or f"{field}Error" in document)
-        is_literal = is_text or _is_base64(data)
-        if (data is None and not is_unedited) or (schema_id is None and is_literal):
-            return bytes_from_json(data)
-        if encode and (
-            encoded := encode(field, schema_id if isinstance(schema_id, int) else None, _dump_exactly(data))
-        ):
-            # The new schema id is a prefix of the data, and a header would take precedence over it.
-            headers[:] = [header for header in headers if header[0] != SCHEMA_ID_HEADERS[field]]
-            return encoded
-        if schema_id is not None and field not in always_encode:
-            raise InvalidRecordJson(f"a schema registry is required to encode a new {field} with {field}SchemaId")
-        return bytes_from_json(data)
+    def get_column(name: str) -> list[Any]:
+        return [document.get(name) for document in documents] if name in names else [None] * len(documents)
 
-    timestamp = _parse_integer(document, "timestamp", range(NO_TIMESTAMP, (1 << 63) - 1))
-    partition = _parse_integer(document, "partition", range(1 << 31))
-    return ParsedRecord(parse_data("key"), parse_data("value"), headers, timestamp, partition)
+    headers: list[Headers] = [
+        () if each is None or each == [] else headers_from_json(each) for each in get_column("headers")
+    ]
+
+    def parse_data(field: str) -> list[bytes | None]:
+        column, is_forced = get_column(field), field in always_encode
+        id_name, original_name = f"{field}SchemaId", f"{field}Original"
+        if not is_forced and id_name not in names and original_name not in names:
+            with suppress(AttributeError, UnicodeError):  # the fast path is for valid text
+                return [None if data is None else data.encode() for data in column]
+        schema_ids = get_column(id_name)
+        results: dict[int, bytes | None] = {}
+        edits, unedited = {}, set()
+        for index, original in enumerate(get_column(original_name)):
+            if isinstance(original, dict):
+                if original.get("checksum") == _checksum(documents[index], field):
+                    unedited.add(index)
+                if not is_forced:
+                    stored = bytes_from_json({"base64": original.get("base64")})
+                    if index in unedited:
+                        results[index] = stored
+                    elif reencode and column[index] is not None:
+                        edits[index] = EditedData(
+                            schema_ids[index], stored, headers[index], _dump_exactly(column[index])
+                        )
+        if reencode and edits:
+            results.update(reencode(field, edits))
+        by_schema_id: dict[str, list[int]] = {}  # an invalid id can be any JSON value
+        for index, (data, schema_id) in enumerate(zip(column, schema_ids, strict=True)):
+            if index in results:
+                continue
+            is_text = isinstance(data, str) and (not is_forced or f"{field}Error" in documents[index])
+            if (data is None and index not in unedited) or (schema_id is None and (is_text or _is_base64(data))):
+                results[index] = bytes_from_json(data)
+            else:
+                by_schema_id.setdefault(repr(schema_id), []).append(index)
+        for indexes in by_schema_id.values():
+            schema_id, texts = schema_ids[indexes[0]], (_dump_exactly(column[index]) for index in indexes)
+            if encode and (encoded := encode(field, schema_id if isinstance(schema_id, int) else None, texts)):
+                results.update(zip(indexes, encoded, strict=True))
+                for index in indexes:  # a header would take precedence over the new schema id in the data
+                    headers[index] = [header for header in headers[index] if header[0] != SCHEMA_ID_HEADERS[field]]
+            elif schema_id is not None and not is_forced:
+                raise InvalidRecordJson(f"a schema registry is required to encode a new {field} with {field}SchemaId")
+            else:
+                results.update((index, bytes_from_json(column[index])) for index in indexes)
+        return [results[index] for index in range(len(column))]
+
+    timestamps = _check_integers(get_column("timestamp"), "timestamp", range(NO_TIMESTAMP, (1 << 63) - 1))
+    partitions = _check_integers(get_column("partition"), "partition", range(1 << 31))
+    keys = parse_data("key")
+    return RecordColumns(line_numbers, parse_data("value"), keys, headers, timestamps, partitions)
 
 
 def is_original(document: dict[str, Any], field: str, data: object) -> bool:
@@ -167,11 +213,11 @@ def headers_from_json(headers: object) -> list[tuple[str, bytes | None]]:
     return parsed
 
 
-def _parse_integer(document: dict[str, Any], field: str, valid: range) -> int | None:
-    number = document.get(field)
-    if number is None or (type(number) is int and number in valid):
-        return number
-    raise InvalidRecordJson(f"{field} must be an integer between {valid.start} and {valid.stop - 1}")
+def _check_integers(column: list[Any], field: str, valid: range) -> list[int | None]:
+    numbers = [number for number in column if number is not None]
+    if numbers and (set(map(type, numbers)) != {int} or min(numbers) not in valid or max(numbers) not in valid):
+        raise InvalidRecordJson(f"{field} must be an integer between {valid.start} and {valid.stop - 1}")
+    return column
 
 
 def _is_base64(data: object) -> bool:

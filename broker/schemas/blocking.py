@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import lru_cache
 from typing import Any, cast
 
@@ -22,6 +22,7 @@ from odradek.broker.schemas.transport import HttpTransport
 from odradek.protocol.records.schema_id import SchemaId
 
 MAX_CACHED_SCHEMAS = 64
+MAX_ENCODED_BATCH = 4096
 _SCHEMA_STATUSES = (403, 404, 422)
 """The HTTP errors that concern one schema, and not the whole registry."""
 
@@ -51,18 +52,33 @@ class SchemaCodec:
         self._process.close()
 
     def encode(
-        self, schema_id: int, json_text: bytes, message_name: str = "", *, truncate_times: bool = False
-    ) -> bytes:
-        """Return a key or value in the wire format, or raise SchemaError. See `ParsedSchema.encode`."""
-        source = self.get_source(schema_id)
-        return add_header(
-            schema_id, self._process.run(operations.encode, source, json_text, message_name, truncate_times)
-        )
+        self, schema_id: int, json_texts: Sequence[bytes], message_name: str = "", *, truncate_times: bool = False
+    ) -> list[bytes]:
+        """Return keys or values in the wire format, or raise SchemaError. See `ParsedSchema.encode`."""
+        payloads = self._encode_all(operations.encode_all, schema_id, json_texts, message_name, truncate_times)
+        return [add_header(schema_id, payload) for payload in payloads]
 
-    def encode_like(self, item: Encoded, json_text: bytes) -> bytes:
-        """Encode edited JSON with the schema, message type and framing of its original, or raise SchemaError."""
-        source = self.get_source(item.schema_id)
-        return item.frame(self._process.run(operations.reencode, source, item.payload, json_text))
+    def encode_like(self, edits: Sequence[tuple[Encoded, bytes]]) -> list[bytes]:
+        """Encode edited JSON texts with the schema, message type and framing of their originals. Raises SchemaError."""
+        pairs_by_id: dict[SchemaId, list[tuple[bytes, bytes]]] = {}
+        for item, json_text in edits:
+            pairs_by_id.setdefault(item.schema_id, []).append((item.payload, json_text))
+        payloads = {key: self._encode_all(operations.reencode_all, key, pairs) for key, pairs in pairs_by_id.items()}
+        return [item.frame(next(payloads[item.schema_id])) for item, _ in edits]
+
+    def _encode_all(
+        self, operation: Callable[..., list[bytes]], schema_id: SchemaId, items: Sequence[Any], *args: object
+    ) -> Iterator[bytes]:
+        """Run an operation on batches of items. The limits of the schema process apply to a single item."""
+        for start in range(0, len(items), MAX_ENCODED_BATCH):
+            source, batch = self.get_source(schema_id), items[start : start + MAX_ENCODED_BATCH]
+            try:
+                yield from self._process.run(operation, source, batch, *args)
+            except SchemaLimitExceeded:
+                if len(batch) == 1:
+                    raise
+                for item in batch:
+                    yield from self._process.run(operation, source, [item], *args)
 
     def decode(self, items: Sequence[Encoded | None]) -> list[bytes | SchemaError | None]:
         """Return for each key or value its JSON text, the reason why it is undecodable, or None if it has no schema id.

@@ -1,7 +1,9 @@
 """Building of v2 record batches, for records that the broker writes or re-encodes."""
 
 from collections.abc import Iterable, Sequence
+from itertools import repeat
 from struct import Struct
+from typing import Any
 
 from odradek.protocol.records.batch import (
     CONTROL_BIT,
@@ -35,7 +37,18 @@ RecordTuple = (
 
 _COPY_CHUNK_BYTES = 1024 * 1024
 _UINT32 = Struct(">I")
-_NULL_LENGTH = encode_varint(-1)
+_MAX_CACHED_VARINT = 8191
+
+
+class _VarintCache(dict[int, bytes]):
+    def __missing__(self, value: int) -> bytes:
+        encoded = encode_varint(value)
+        if -1 <= value <= _MAX_CACHED_VARINT:
+            self[value] = encoded
+        return encoded
+
+
+_varint = _VarintCache().__getitem__
 
 
 def build_batch(
@@ -70,12 +83,11 @@ def build_batch(
     """
     assert records, "a batch holds at least one record"
     timestamps = [record[3] if len(record) > 3 else timestamp for record in records]
-    base_timestamp = timestamps[0]
-    encoded_records = b"".join(
-        encode_record(
-            delta, timestamps[delta] - base_timestamp, record[0], record[1], record[2] if len(record) > 2 else None
-        )
-        for delta, record in enumerate(records)
+    encoded_records = encode_records(
+        [record[0] for record in records],
+        [record[1] for record in records],
+        [record[2] if len(record) > 2 else None for record in records],
+        timestamps,
     )
     attributes = codec
     if timestamp_type is TimestampType.LOG_APPEND_TIME:
@@ -92,7 +104,7 @@ def build_batch(
         crc=0,
         attributes=attributes,
         last_offset_delta=len(records) - 1,
-        base_timestamp=base_timestamp,
+        base_timestamp=timestamps[0],
         max_timestamp=max(timestamps),
         producer_id=producer_id,
         producer_epoch=producer_epoch,
@@ -140,21 +152,47 @@ def encode_record(
         timestamp_delta: Milliseconds relative to the batch's base timestamp.
         value: Record value, or None for a tombstone.
     """
-    parts = [b"\x00", encode_varint(timestamp_delta), encode_varint(offset_delta)]
-    _append_nullable_bytes(parts, key)
-    _append_nullable_bytes(parts, value)
-    pairs = list(headers) if headers else []
-    parts.append(encode_varint(len(pairs)))
-    for name, content in pairs:
-        _append_nullable_bytes(parts, name.encode("utf-8", "surrogateescape"))
-        _append_nullable_bytes(parts, content)
-    body = b"".join(parts)
-    return encode_varint(len(body)) + body
+    fields = (_varint(timestamp_delta), _varint(offset_delta), _encode_bytes(key), _encode_bytes(value))
+    body = b"".join((b"\0", *fields, _encode_headers(headers)))
+    return _varint(len(body)) + body
 
 
-def _append_nullable_bytes(parts: list[bytes], content: bytes | None) -> None:
-    if content is None:
-        parts.append(_NULL_LENGTH)
+def encode_records(
+    keys: Sequence[bytes | None],
+    values: Sequence[bytes | None],
+    headers: Sequence[HeaderList | None],
+    timestamps: Sequence[int],
+) -> bytes:
+    """Like `encode_record` for all records of a batch, which are given in columns. The first has the base timestamp."""
+    count, base_timestamp = len(values), timestamps[0]
+    columns: list[Iterable[bytes]]
+    if timestamps.count(base_timestamp) == count:
+        columns = [repeat(b"\0\0")]  # the attributes and the timestamp delta
     else:
-        parts.append(encode_varint(len(content)))
-        parts.append(content)
+        columns = [repeat(b"\0"), [_varint(timestamp - base_timestamp) for timestamp in timestamps]]
+    columns += (map(_varint, range(count)), *_encode_column(keys), *_encode_column(values))
+    columns.append(map(_encode_headers, headers) if any(headers) else repeat(b"\0"))
+    parts = [b""] * (2 * count)
+    parts[1::2] = bodies = list(map(b"".join, zip(*columns, strict=False)))
+    parts[::2] = map(_varint, map(len, bodies))
+    return b"".join(parts)
+
+
+def _encode_column(column: Sequence[Any]) -> tuple[Iterable[bytes], ...]:
+    """Return columns whose concatenation is `_encode_bytes` of each item."""
+    null_count = column.count(None)
+    if not null_count:
+        return map(_varint, map(len, column)), column
+    return (repeat(_varint(-1)) if null_count == len(column) else map(_encode_bytes, column),)
+
+
+def _encode_bytes(content: bytes | None) -> bytes:
+    return _varint(-1) if content is None else _varint(len(content)) + content
+
+
+def _encode_headers(headers: HeaderList | None) -> bytes:
+    pairs = [
+        _encode_bytes(name.encode("utf-8", "surrogateescape")) + _encode_bytes(content)
+        for name, content in headers or ()
+    ]
+    return _varint(len(pairs)) + b"".join(pairs)

@@ -156,6 +156,7 @@ MODULES = (
     "odradek.protocol.records.compression",
     "odradek.protocol.records.errors",
     "odradek.protocol.records.key_value",
+    "odradek.protocol.records.partitioner",
     "odradek.protocol.records.scan",
     "odradek.protocol.records.varint",
     "odradek.protocol.records.view",

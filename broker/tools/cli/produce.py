@@ -2,7 +2,7 @@
 
 Intentional differences from Kafka:
 
-- Records are sent as soon as no more input is available, so `--timeout` has no effect.
+- Records are sent within 10 ms if no more input is available, so `--timeout` has no effect.
 - Batches are larger by default.
 - The exit status is 1 if any record could not be delivered.
 - If the topic does not exist and is not auto-created, the command fails after 10 s instead of 60 s.
@@ -17,28 +17,33 @@ import json
 import os
 import re
 import select
+import signal
 import sys
+import threading
 from argparse import SUPPRESS, Namespace
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from odradek._files import FileContentError, check_encoding
-from odradek._json import parse_json
+from odradek._json import parse_json, parse_json_texts
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import raise_for_error
-from odradek.broker.client.producer import Headers, ProducerRecord, TopicProducer, TopicProducerConfig
+from odradek.broker.client.producer import TopicProducer, TopicProducerConfig
+from odradek.broker.client.record_columns import RecordColumns
 from odradek.broker.client.record_json import (
     DATA_FIELDS,
-    ParsedRecord,
+    EditedData,
     bytes_from_json,
     headers_from_json,
     is_original,
-    record_from_json,
+    records_from_json,
 )
 from odradek.broker.client.requests import ACKS_ALL, TOPIC_RESOURCE, build_describe_configs
 from odradek.broker.client.retention import find_max_age_ms
+from odradek.broker.runtime.gc_tuning import gc_disabled
 from odradek.broker.schemas.formats.framing import find_schema
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.tools.cli.client_options import (
@@ -51,7 +56,13 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.cli.progress import ProgressBar
-from odradek.broker.tools.cli.schema_options import add_encoding_options, create_encoders, format_reason, open_codec
+from odradek.broker.tools.cli.schema_options import (
+    Encoder,
+    add_encoding_options,
+    create_encoders,
+    format_reason,
+    open_codec,
+)
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.compression import CompressionType
 
@@ -67,6 +78,8 @@ MAX_LINE_BYTES = 64 << 20
 
 ANY_PARTITION = -1
 READ_CHUNK_BYTES = 256 << 10
+LINGER_S = 0.01
+"""How long records wait for more input, so that a pipe's short pauses do not drain the requests in flight."""
 DEFAULT_MAX_BLOCK_S = 10.0
 LINE_READER_CLASSES = ("org.apache.kafka.tools.LineMessageReader", "kafka.tools.ConsoleProducer$LineMessageReader")
 IGNORED_OPTIONS = (
@@ -105,6 +118,21 @@ class TargetTopic:
             raise CommandError(
                 f"--delay-ms needs a topic with scheduled delivery, so nothing was sent: run `{command}`"
             )
+
+    def is_described(self) -> bool:
+        """Return whether the checks of timestamps need no further request."""
+        return "_configs" in vars(self)
+
+    def find_unusual(self, timestamps: Sequence[int | None]) -> list[int]:
+        """Return the indexes of the timestamps that need `check_retained` and `may_delay`."""
+        max_age_ms, now_ms = self._max_age_ms, self._config.now_ms()
+        oldest_ms = 0 if max_age_ms is None else now_ms - max_age_ms
+        newest_ms = now_ms if self.may_delay(MAX_TIMESTAMP_MS) else MAX_TIMESTAMP_MS
+        return [
+            index
+            for index, timestamp_ms in enumerate(timestamps)
+            if timestamp_ms is not None and (0 <= timestamp_ms < oldest_ms or timestamp_ms > newest_ms)
+        ]
 
     def check_retained(self, timestamp_ms: int, line_number: int) -> None:
         """Raise CommandError if retention would delete a record immediately. The topic must have been created."""
@@ -153,7 +181,31 @@ class TargetTopic:
         return f"To let you check the topic's settings, an administrator can run `{command}`"
 
 
-class LineMessageReader:
+class MessageReader:
+    """Converts blocks of lines to records. `line_number` is that of the first line in the current block."""
+
+    line_number = 1
+
+    def read_records(self, lines: list[bytes]) -> Iterator[RecordColumns]:
+        """Yield the records of the next lines. At an invalid line, raise CommandError after the records before it."""
+        if len(lines) > 1:
+            records = None
+            with suppress(CommandError):  # the loop below finds the first invalid line
+                records = self._parse(lines)
+            if records is not None:
+                self.line_number += len(lines)
+                yield records
+                return
+        for line in lines:
+            yield self._parse([line])
+            self.line_number += 1
+
+    def _parse(self, lines: list[bytes]) -> RecordColumns:
+        """Convert a block, or raise CommandError. The message needs to be right only for a block of one line."""
+        raise NotImplementedError
+
+
+class LineMessageReader(MessageReader):
     """Parses lines of the form `h1:v1,h2:v2<tab>key<tab>value` into records.
 
     Bytes pass through unchanged; invalid UTF-8 is not replaced.
@@ -175,41 +227,34 @@ class LineMessageReader:
         self._headers_key_separator = properties.get("headers.key.separator", ":").encode()
         marker = properties.get("null.marker")
         self._null_marker = None if marker is None else marker.encode()
-        self.line_number = 0
         self._validate_separators()
-        self.is_value_only = not (self._has_key or self._has_headers or self._null_marker is not None)
-        """Whether each line is used as the record value without parsing."""
 
-    def read_records(self, lines: list[bytes]) -> Iterator[ProducerRecord]:
-        """Yield one record per line, raising CommandError if a required separator is missing."""
-        for line in lines:
-            self.line_number += 1
-            yield (None, line, None) if self.is_value_only else self._parse_line(line)
-
-    def _parse_line(self, line: bytes) -> ProducerRecord:
-        header_bytes = key = None
-        rest = line
+    def _parse(self, lines: list[bytes]) -> RecordColumns:
+        records = RecordColumns.from_values(lines, self.line_number)
+        header_texts: Sequence[bytes | None] = ()
+        keys = records.keys
+        rests: Sequence[bytes] = lines
         if self._has_headers:
-            header_bytes, rest = self._split_field(line, rest, self._headers_delimiter, "headers delimiter")
+            header_texts, rests = self._split_field(lines, rests, self._headers_delimiter, "headers delimiter")
         if self._has_key:
-            key, rest = self._split_field(line, rest, self._key_separator, "key separator")
-        value = None if rest == self._null_marker else rest
-        parsed_headers = (
-            None
-            if header_bytes is None or header_bytes == self._null_marker
-            else list(self._split_headers(header_bytes))
+            keys, rests = self._split_field(lines, rests, self._key_separator, "key separator")
+        headers = [None if text is None else list(self._split_headers(text)) for text in self._with_nulls(header_texts)]
+        return records._replace(
+            keys=self._with_nulls(keys), values=self._with_nulls(rests), headers=headers or records.headers
         )
-        return None if key == self._null_marker else key, value, parsed_headers
+
+    def _with_nulls(self, column: Sequence[bytes | None]) -> Sequence[bytes | None]:
+        marker = self._null_marker
+        return column if marker is None else [None if item == marker else item for item in column]
 
     def _split_field(
-        self, line: bytes, rest: bytes, separator: bytes, separator_name: str
-    ) -> tuple[bytes | None, bytes]:
-        part, found, after = rest.partition(separator)
-        if found:
-            return part, after
-        if self._ignore_errors:
-            return None, rest
-        raise CommandError(f"No {separator_name} found on line number {self.line_number}: '{_excerpt(line)}'")
+        self, lines: list[bytes], rests: Sequence[bytes], separator: bytes, separator_name: str
+    ) -> tuple[Sequence[bytes | None], Sequence[bytes]]:
+        splits = [rest.partition(separator) for rest in rests]
+        fields = [before if found else None for before, found, _ in splits]
+        if None in fields and not self._ignore_errors:
+            raise CommandError(f"No {separator_name} found on line number {self.line_number}: '{_excerpt(lines[0])}'")
+        return fields, [after if found else before for before, found, after in splits]
 
     def _split_headers(self, text: bytes) -> Iterator[tuple[str, bytes | None]]:
         pairs = text.split(self._headers_separator)
@@ -246,26 +291,28 @@ class LineMessageReader:
 class SchemaMessageReader(LineMessageReader):
     """Also converts keys and values from JSON with the result of `create_encoders`. Nulls are not encoded."""
 
-    def __init__(self, properties: Mapping[str, str], encoders: Mapping[str, Callable[[bytes], bytes]]) -> None:
+    def __init__(self, properties: Mapping[str, str], encoders: Mapping[str, Encoder]) -> None:
         super().__init__(properties)
         self._encoders = encoders
-        self.is_value_only = False
         if "key" in encoders and not self._has_key:
             raise CommandError("--key-schema requires --reader-property parse.key=true")
 
-    def _parse_line(self, line: bytes) -> ProducerRecord:
-        key, value, headers = super()._parse_line(line)
-        return self._encode("key", key), self._encode("value", value), headers
+    def _parse(self, lines: list[bytes]) -> RecordColumns:
+        records = super()._parse(lines)
+        return records._replace(keys=self._encode("key", records.keys), values=self._encode("value", records.values))
 
-    def _encode(self, field: str, text: bytes | None) -> bytes | None:
+    def _encode(self, field: str, texts: Sequence[bytes | None]) -> Sequence[bytes | None]:
+        if field not in self._encoders:
+            return texts
         try:
-            return text if text is None or field not in self._encoders else self._encoders[field](text)
+            encoded = iter(self._encoders[field]([text for text in texts if text is not None]))
+            return [None if text is None else next(encoded) for text in texts]
         except SchemaError as error:
             reason = format_reason(error)
             raise CommandError(f"Cannot encode the {field} on line number {self.line_number}: {reason}") from None
 
 
-class JsonMessageReader:
+class JsonMessageReader(MessageReader):
     """Parses the lines that `consume --json` writes. Blank lines are skipped."""
 
     def __init__(self, parser: CommandParser, options: Namespace, codec: SchemaCodec | None) -> None:
@@ -274,25 +321,23 @@ class JsonMessageReader:
         # The default subject is looked up on first use, because a copy of existing records does not need it.
         self._encoders = create_encoders(parser, options, codec) if self._explicit_fields else None
         self._checked_ids: set[str] = set()
-        self.line_number = 0
 
-    def read_records(self, lines: list[bytes]) -> Iterator[ParsedRecord]:
-        """Yield one record per line, raising CommandError at an invalid line."""
-        for line in lines:
-            self.line_number += 1
-            try:
-                if line.strip():
-                    document = parse_json(line)
-                    if self._codec and isinstance(document, dict):
+    def _parse(self, lines: list[bytes]) -> RecordColumns:
+        line_numbers = [number for number, line in enumerate(lines, self.line_number) if line.strip()]
+        try:
+            documents = parse_json_texts(lines if len(line_numbers) == len(lines) else list(filter(bytes.strip, lines)))
+            if self._codec:
+                for document in documents:
+                    if isinstance(document, dict):
                         self._check_schema_ids(self._codec, document)
-                    yield record_from_json(document, self._encode, self._explicit_fields, self._reencode)
-            except (ValueError, RecursionError, SchemaError) as error:
-                reason = (
-                    f"not JSON ({error.msg}: column {error.colno})"
-                    if isinstance(error, json.JSONDecodeError)
-                    else format_reason(error)
-                )
-                raise CommandError(f"Invalid record on line number {self.line_number}: {reason}") from None
+            return records_from_json(documents, line_numbers, self._encode, self._explicit_fields, self._reencode)
+        except (ValueError, RecursionError, SchemaError) as error:
+            reason = (
+                f"not JSON ({error.msg}: column {error.colno})"
+                if isinstance(error, json.JSONDecodeError)
+                else format_reason(error)
+            )
+            raise CommandError(f"Invalid record on line number {self.line_number}: {reason}") from None
 
     def _check_schema_ids(self, codec: SchemaCodec, document: dict[str, Any]) -> None:
         """Raise ValueError if the registry decodes the first record of a schema id differently than its source did."""
@@ -313,20 +358,22 @@ class JsonMessageReader:
                 )
             self._checked_ids.add(str(schema_id))
 
-    def _reencode(
-        self, field: str, schema_id: object, original: bytes | None, headers: Headers, text: bytes
-    ) -> bytes | None:
-        item = find_schema(field, original, headers)
-        if self._codec and item and item.schema_id == schema_id and not getattr(self._options, f"{field}_message"):
-            return self._codec.encode_like(item, text)
-        return None
+    def _reencode(self, field: str, edits: Mapping[int, EditedData]) -> dict[int, bytes]:
+        if self._codec is None or getattr(self._options, f"{field}_message"):
+            return {}
+        pairs = {
+            index: (item, edit.text)
+            for index, edit in edits.items()
+            if (item := find_schema(field, edit.original, edit.headers)) and item.schema_id == edit.schema_id
+        }
+        return dict(zip(pairs, self._codec.encode_like(list(pairs.values())), strict=True))
 
-    def _encode(self, field: str, schema_id: int | None, text: bytes) -> bytes | None:
+    def _encode(self, field: str, schema_id: int | None, texts: Iterable[bytes]) -> list[bytes] | None:
         if self._codec is not None and schema_id is not None and field not in self._explicit_fields:
-            return self._codec.encode(schema_id, text, getattr(self._options, f"{field}_message") or "")
+            return self._codec.encode(schema_id, list(texts), getattr(self._options, f"{field}_message") or "")
         if self._encoders is None:
             self._encoders = create_encoders(self._parser, self._options, self._codec)
-        return self._encoders[field](text) if field in self._encoders else None
+        return self._encoders[field](list(texts)) if field in self._encoders else None
 
 
 def read_lines(read_chunk: Callable[[], bytes]) -> Iterator[list[bytes]]:
@@ -338,8 +385,10 @@ def read_lines(read_chunk: Callable[[], bytes]) -> Iterator[list[bytes]]:
     for chunk in _read_chunks(read_chunk):
         text = chunk.removeprefix(b"\n") if follows_cr else chunk  # a CRLF may be split across chunks
         follows_cr = chunk.endswith(b"\r")
-        lines = text.splitlines()
-        rest = lines.pop() if lines and not text.endswith((b"\n", b"\r")) else b""
+        if b"\r" in text:
+            text = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+        lines = text.split(b"\n")  # several times faster than splitlines
+        rest = lines.pop()
         if lines and partial_line:
             lines[0], partial_line = bytes(partial_line + lines[0]), bytearray()
         partial_line += rest
@@ -384,7 +433,7 @@ def run(arguments: Sequence[str]) -> int:
     properties = _producer_properties(options)
     config = _build_producer_config(options, properties)
     reader_properties = _reader_properties(options)
-    reader: LineMessageReader | JsonMessageReader = LineMessageReader(reader_properties)
+    reader: MessageReader = LineMessageReader(reader_properties)
     defaults = ClientConfig(client_id="console-producer")
     with open_client(options, defaults, properties) as client, open_codec(options.schema_registry, properties) as codec:
         if options.json:
@@ -398,7 +447,7 @@ def run(arguments: Sequence[str]) -> int:
         if not ANY_PARTITION <= (options.partition or 0) < producer.partition_count:
             raise CommandError(f"Topic {options.topic} has no partition {options.partition}")
         try:
-            _produce_from_stdin(producer, target, reader, options)
+            _produce_from_stdin(producer, target, reader, options, client.config.now_s)
         except CommandError as error:
             failed = f"; {_format_failures(producer)}" if producer.failed_count else ""
             raise CommandError(f"{error.message}; records already written: {producer.sent_count}{failed}") from None
@@ -553,72 +602,113 @@ def _int_property(properties: Mapping[str, str], name: str, default: int) -> int
 # --- sending
 
 
-def _produce_from_stdin(
-    producer: TopicProducer, target: TargetTopic, reader: LineMessageReader | JsonMessageReader, options: Namespace
-) -> None:
-    """Produce until end of input. Buffered records are flushed even after an error or Ctrl-C."""
-    read, has_pending_input = _open_stdin()
-    has_overrides = options.json or options.header or options.key is not None or options.partition is not None
-    with ProgressBar("sending") as progress:
+class StandardInput:
+    """Reads chunks, and lets Ctrl-C interrupt only a read, so that no record is left half sent."""
+
+    def __init__(self) -> None:
+        self._descriptor = sys.stdin.fileno()
+        self._is_interactive = os.isatty(self._descriptor) and sys.stdout.isatty()
+        self._is_reading = False
+        self.interrupt_count = 0
+
+    def read(self) -> bytes:
+        """Return the available input, which is empty at its end. Raises KeyboardInterrupt after Ctrl-C."""
+        self._is_reading = True
         try:
-            for lines in read_lines(read):
-                for record in reader.read_records(lines):
-                    if has_overrides:
-                        _send_with_overrides(producer, target, options, *record, line_number=reader.line_number)
-                    else:
-                        producer.send(*record, line_number=reader.line_number)
-                    if options.sync:
-                        producer.flush()
-                        if producer.failed_count:
-                            return
-                progress.advance(len(lines))
-                if not has_pending_input():
-                    producer.flush()
+            self.check_interrupt()
+            if self._is_interactive:
+                sys.stdout.write(">")
+                sys.stdout.flush()
+            return os.read(self._descriptor, READ_CHUNK_BYTES)
         finally:
-            producer.flush()
+            self._is_reading = False
+
+    def wait(self, timeout_s: float) -> bool:
+        """Return whether `read` can return without blocking, within a timeout."""
+        return bool(select.select([self._descriptor], [], [], max(timeout_s, 0))[0])
+
+    def is_prompting(self) -> bool:
+        """Return whether the user may be typing a line."""
+        return self._is_reading and os.isatty(self._descriptor)
+
+    def check_interrupt(self) -> None:
+        """Raise KeyboardInterrupt if Ctrl-C has been deferred."""
+        if self.interrupt_count:
+            raise KeyboardInterrupt
+
+    @contextmanager
+    def defer_interrupt(self) -> Iterator[None]:
+        """Defer the first Ctrl-C until the next read or the end of the block. The second one acts immediately."""
+
+        def handle(*_: object) -> None:
+            self.interrupt_count += 1
+            if self._is_reading or self.interrupt_count > 1:
+                raise KeyboardInterrupt
+
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if is_handled := is_main_thread and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            signal.signal(signal.SIGINT, handle)
+        try:
+            yield
+        finally:
+            if is_handled:
+                signal.signal(signal.SIGINT, signal.default_int_handler)
+        self.check_interrupt()
 
 
-def _send_with_overrides(
-    producer: TopicProducer,
-    target: TargetTopic,
-    options: Namespace,
-    key: bytes | None,
-    value: bytes | None,
-    headers: Headers | None,
-    timestamp_ms: int | None = None,
-    partition: int | None = None,
-    *,
-    line_number: int,
+def _produce_from_stdin(
+    producer: TopicProducer, target: TargetTopic, reader: MessageReader, options: Namespace, now_s: Callable[[], float]
 ) -> None:
-    """Send a record after applying --key, --header, --delay-ms and --partition."""
-    if timestamp_ms is not None and options.delay_ms is None:
-        target.check_retained(timestamp_ms, line_number)
+    """Produce until end of input. Buffered records are flushed even after an error or the first Ctrl-C."""
+    stdin = StandardInput()
+    flush_at_s = None
+    with ProgressBar("sending") as progress, progress.follow(lambda: producer.sent_count, stdin.is_prompting):
+        try:
+            with stdin.defer_interrupt():
+                for lines in read_lines(stdin.read):
+                    for block in ([line] for line in lines) if options.sync else [lines]:
+                        with gc_disabled():  # a block's objects are freed without it
+                            for records in reader.read_records(block):
+                                _send(producer, target, _apply_options(records, options, producer.partition_count))
+                        if options.sync:
+                            producer.flush()
+                            if producer.failed_count:
+                                return
+                            stdin.check_interrupt()
+                    flush_at_s = flush_at_s or now_s() + LINGER_S
+                    if not stdin.wait(flush_at_s - now_s()):
+                        producer.flush()
+                        flush_at_s = None
+        finally:
+            if stdin.interrupt_count < 2:
+                producer.flush()
+
+
+def _apply_options(records: RecordColumns, options: Namespace, partition_count: int) -> RecordColumns:
+    """Apply --key, --header, --delay-ms and --partition."""
+    line_numbers, values, keys, headers, timestamps, partitions = records
+    if options.key is not None:
+        keys = [options.key if key is None else key for key in keys]
+    if options.header:
+        headers = [[*own, *options.header] if own else options.header for own in headers]
+    if options.delay_ms is not None:
+        timestamps = [None] * len(values)
+    if options.partition is not None:
+        partitions = [None if options.partition == ANY_PARTITION else options.partition] * len(values)
+    elif options.json:
+        partitions = [None if partition is None else partition % partition_count for partition in partitions]
+    return RecordColumns(line_numbers, values, keys, headers, timestamps, partitions)
+
+
+def _send(producer: TopicProducer, target: TargetTopic, records: RecordColumns) -> None:
+    """Send records up to the first that is too old. A record that the topic may delay starts a new batch."""
+    start, has_timestamps = 0, records.timestamps.count(None) < records.record_count
+    if has_timestamps and not target.is_described():
+        producer.receive_all()
+    for index in target.find_unusual(records.timestamps) if has_timestamps else ():
+        producer.send(records.slice(start, index))
+        start, timestamp_ms = index, records.timestamps[index] or 0
+        target.check_retained(timestamp_ms, records.line_numbers[index])
         if target.may_delay(timestamp_ms):
             producer.flush()
-    if options.partition is not None:
-        partition = None if options.partition == ANY_PARTITION else options.partition
-    producer.send(
-        options.key if key is None else key,
-        value,
-        [*(headers or ()), *options.header],
-        timestamp_ms if options.delay_ms is None else None,
-        None if partition is None else partition % producer.partition_count,
-        line_number=line_number,
-    )
-
-
-def _open_stdin() -> tuple[Callable[[], bytes], Callable[[], bool]]:
-    """Return two functions: one reads a chunk from stdin, the other polls for more input."""
-    descriptor = sys.stdin.fileno()
-    is_interactive = os.isatty(descriptor) and sys.stdout.isatty()
-
-    def read() -> bytes:
-        if is_interactive:
-            sys.stdout.write(">")
-            sys.stdout.flush()
-        return os.read(descriptor, READ_CHUNK_BYTES)
-
-    def has_pending_input() -> bool:
-        return bool(select.select([descriptor], [], [], 0)[0])
-
-    return read, has_pending_input
+    producer.send(records.slice(start) if start else records)

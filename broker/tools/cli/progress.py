@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TextIO
 
 INITIAL_DELAY_S = 0.5
@@ -56,6 +58,28 @@ class ProgressBar:
         """Add `count` completed units."""
         if self._bar is not None:
             self._bar.update(count)
+
+    @contextmanager
+    def follow(self, get_count: Callable[[], int], is_paused: Callable[[], bool]) -> Iterator[None]:
+        """Draw a count from a thread, so that the elapsed time also advances while the caller is blocked."""
+        if (bar := self._bar) is None:
+            yield
+            return
+        bar.miniters = 0
+        is_done = threading.Event()
+
+        def redraw() -> None:
+            while not is_done.wait(REDRAW_INTERVAL_S):
+                if not is_paused():
+                    bar.update(get_count() - bar.n)
+
+        thread = threading.Thread(target=redraw, name="progress", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            is_done.set()
+            thread.join()
 
     def set_remaining(self, count: int) -> None:
         """Report a backlog that may also grow. The estimate is based on the rate at which it shrinks."""

@@ -30,6 +30,9 @@ DEFAULT_REGISTRY_PORT = 8081
 TYPES_BY_SUFFIX = {".avsc": AVRO, ".proto": PROTOBUF, ".json": JSON}
 DEFAULT_SCHEMAS = {"key": "none", "value": "latest"}
 
+Encoder = Callable[[Sequence[bytes]], list[bytes]]
+"""Converts JSON texts to keys or values."""
+
 
 def add_registry_option(parser: CommandParser, purpose: str, default: str | None = None) -> None:
     """Add --schema-registry to a command's options. Its value is empty if the URL is omitted."""
@@ -158,9 +161,7 @@ def add_encoding_options(parser: CommandParser) -> None:
         )
 
 
-def create_encoders(
-    parser: CommandParser, options: Namespace, codec: SchemaCodec | None
-) -> dict[str, Callable[[bytes], bytes]]:
+def create_encoders(parser: CommandParser, options: Namespace, codec: SchemaCodec | None) -> dict[str, Encoder]:
     """Look up or register the schemas, and return the encoders of "key" and "value" if they have a schema."""
     if codec is None:
         if options.key_schema or options.value_schema or options.key_message or options.value_message:
@@ -168,7 +169,7 @@ def create_encoders(
         return {}
     from odradek.broker.schemas.blocking import run_blocking
 
-    encoders: dict[str, Callable[[bytes], bytes]] = {}
+    encoders: dict[str, Encoder] = {}
     for field, default in DEFAULT_SCHEMAS.items():
         subject, choice = f"{options.topic}-{field}", getattr(options, f"{field}_schema") or default
         if choice == "none":

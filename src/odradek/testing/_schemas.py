@@ -80,9 +80,10 @@ class SchemaHelper:
         if isinstance(schema, str):
             schema = run_blocking(self._codec.client.get_version(schema)).id
         encoder = json.JSONEncoder(default=partial(_to_json, self._codec.get_source(schema).schema_type))
+        texts = [serialize_json(value, encoder).encode() for value in values if value is not None]
         # A datetime always has microseconds, which Avro's libraries drop for a field of milliseconds.
-        encode = partial(self._codec.encode, schema, message_name=message_name, truncate_times=True)
-        return [None if value is None else encode(serialize_json(value, encoder).encode()) for value in values]
+        encoded = iter(self._codec.encode(schema, texts, message_name, truncate_times=True))
+        return [None if value is None else next(encoded) for value in values]
 
     @_report_errors()
     def decode(self, records: Sequence[Record]) -> list[Any]:

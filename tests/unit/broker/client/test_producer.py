@@ -8,6 +8,7 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import ResponseError
 from odradek.broker.client.producer import TopicProducer, TopicProducerConfig
+from odradek.broker.client.record_columns import RecordColumns
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.init_producer_id import InitProducerIdResponse
@@ -58,7 +59,7 @@ class FakeBroker(ScriptedBroker):
         if len(data) > self.max_batch_bytes:
             return ErrorCode.MESSAGE_TOO_LARGE
         if header.producer_id >= 0:
-            expected = self.next_sequences.setdefault((partition, header.producer_id), 0)
+            expected = self.next_sequences.setdefault((partition, header.producer_id), header.base_sequence)
             if header.base_sequence < expected:
                 return ErrorCode.DUPLICATE_SEQUENCE_NUMBER
             if header.base_sequence > expected:
@@ -76,8 +77,9 @@ def send(broker, count=20, config=SMALL_BATCH_CONFIG, **client):
     client_config = ClientConfig(sleep=lambda _: None, **client)
     with ClusterClient(broker.address, client_config) as client:
         producer = TopicProducer(client, "t", config)
-        for value in values(count):
-            producer.send(None, value)
+        records = RecordColumns.from_values(values(count))
+        for start in range(0, count, 7):
+            producer.send(records.slice(start, start + 7))
         producer.flush()
         return producer
 
@@ -110,17 +112,17 @@ def test_transient_errors_cause_no_loss_duplication_or_reordering(faults):
     assert broker.producer_id_count == 1, "retries keep their producer id and sequence numbers"
 
 
-@pytest.mark.parametrize("faults", [[], [0, DISCONNECT]], ids=["one restart", "two restarts"])
+@pytest.mark.parametrize("faults", [[], [0, 0, DISCONNECT]], ids=["one restart", "two restarts"])
 def test_retries_that_a_restarted_broker_does_not_recognise_are_not_duplicated(faults):
     class RestartingBroker(FakeBroker):
-        """Appends three batches without responding, and then recognises only the last one."""
+        """Appends three later batches without responding, and then recognises only the last one."""
 
         def produce(self, request):
             number = len(self.requests(ApiKey.PRODUCE))
-            if number > 3:
+            if not 2 <= number <= 4:
                 return super().produce(request)
             self.append(0, bytes(request.topic_data[0].partition_data[0].records))
-            return DISCONNECT if number == 3 else NO_RESPONSE
+            return DISCONNECT if number == 4 else NO_RESPONSE
 
         def append(self, partition, data):
             header, code = parse_header(data), super().append(partition, data)
@@ -170,8 +172,7 @@ def test_unkeyed_records_rotate_partitions_and_keyed_records_are_hashed():
         send(broker, 60)
         assert all(broker.log.values())
         with ClusterClient(broker.address) as client, TopicProducer(client, "t", SMALL_BATCH_CONFIG) as producer:
-            for _ in range(10):
-                producer.send(b"foobar", b"keyed")
+            producer.send(RecordColumns.from_values([b"keyed"] * 10)._replace(keys=[b"foobar"] * 10))
     assert [partition for partition, stored in broker.log.items() if b"keyed" in stored] == [
         (-790332482 & 0x7FFFFFFF) % 3
     ]
@@ -180,7 +181,7 @@ def test_unkeyed_records_rotate_partitions_and_keyed_records_are_hashed():
 def test_headers_and_compression_are_encoded():
     with FakeBroker() as broker, ClusterClient(broker.address) as client:
         with TopicProducer(client, "t", TopicProducerConfig(codec=1, now_ms=lambda: 1234)) as producer:
-            producer.send(b"k", None, [("h", b"1"), ("n", None)])
+            producer.send(RecordColumns.from_values([None])._replace(keys=[b"k"], headers=[[("h", b"1"), ("n", None)]]))
         [request] = broker.requests(ApiKey.PRODUCE)
         data = bytes(request.message.topic_data[0].partition_data[0].records)
     [record] = iter_records(data)
@@ -209,11 +210,20 @@ def test_oversized_record_does_not_fail_other_records():
         ClusterClient(broker.address) as client,
         TopicProducer(client, "t", config) as producer,
     ):
-        producer.send(None, b"x" * 100)
-        producer.send(None, b"y")
+        producer.send(RecordColumns.from_values([b"x" * 100, b"y"]))
         producer.flush()
     assert broker.log[0] == [b"y"]
     assert producer.failed_count == 1 and "larger than max.request.size" in producer.first_error
+
+
+def test_a_request_stops_growing_at_the_size_limit_and_keeps_the_order():
+    records = RecordColumns.from_values(values(200))._replace(partitions=[number % 10 for number in range(200)])
+    with FakeBroker(0, "lost", partitions=10) as broker, ClusterClient(broker.address) as client:
+        with TopicProducer(client, "t", SMALL_BATCH_CONFIG._replace(max_request_size_bytes=150)) as producer:
+            producer.send(records)
+        requests = broker.requests(ApiKey.PRODUCE)
+    assert broker.log == {partition: values(200)[partition::10] for partition in range(10)}
+    assert max(len(request.message.topic_data[0].partition_data) for request in requests) == 3
 
 
 def test_waits_for_topic_creation():

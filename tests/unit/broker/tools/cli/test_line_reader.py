@@ -16,7 +16,8 @@ KEY_AND_HEADERS = {"parse.key": "true", "parse.headers": "true"}
 
 
 def records(properties, *lines):
-    return list(LineMessageReader(properties).read_records(list(lines)))
+    blocks = LineMessageReader(properties).read_records(list(lines))
+    return [record for block in blocks for record in zip(block.keys, block.values, block.headers, strict=True)]
 
 
 def test_whole_line_is_value_by_default():

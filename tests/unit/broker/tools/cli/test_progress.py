@@ -79,3 +79,18 @@ def test_format_si_abbreviates_numbers():
         "5G",
         "20T",
     ]
+
+
+def test_elapsed_time_advances_while_the_caller_is_blocked(clock):
+    terminal, times, is_done = Terminal(), [2.0, 61.0], threading.Event()
+
+    def get_count():
+        if times:
+            clock.return_value = times.pop(0)
+        else:
+            is_done.set()
+        return 7
+
+    with ProgressBar("sending", stream=terminal) as progress, progress.follow(get_count, lambda: False):
+        assert is_done.wait(30)
+    assert "7.00 [00:02" in terminal.getvalue() and "7.00 [01:01" in terminal.getvalue()
