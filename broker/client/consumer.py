@@ -4,6 +4,8 @@ Without a group, the consumer reads either one given partition or all partitions
 created later. With a group, it reads its assigned partitions and commits the processed offsets before each heartbeat
 and on close.
 
+The modules for groups are imported only if they are needed, because they take a tenth of a short command's time.
+
 Fetch sessions are not used. Control batches are never returned, nor are aborted records under read_committed.
 """
 
@@ -12,10 +14,12 @@ from __future__ import annotations
 import base64
 import heapq
 import os
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from itertools import islice, repeat
+from operator import itemgetter
 from typing import Any, NamedTuple, Protocol
 
 from odradek.broker.client.client import ClusterClient
@@ -27,17 +31,16 @@ from odradek.broker.client.errors import (
     is_retriable,
     raise_for_error,
 )
-from odradek.broker.client.groups import commit_offsets, describe_group, fetch_committed_offsets
 from odradek.broker.client.offsets import list_offsets
 from odradek.broker.client.requests import MAX_FETCH_VERSION, READ_COMMITTED, READ_UNCOMMITTED, build_fetch, parse_fetch
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages.consumer_group_heartbeat import ConsumerGroupHeartbeatRequest, RequestTopicPartitions
-from odradek.protocol.messages.find_coordinator import GROUP_KEY_TYPE
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
-from odradek.protocol.records.batch import TimestampType, has_valid_crc, iter_batches
+from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, has_valid_crc, iter_batches
+from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.control import AbortedBatchTracker
 from odradek.protocol.records.errors import RecordsError
-from odradek.protocol.records.record import Record, iter_records
+from odradek.protocol.records.record import MAX_INT32, Record
+from odradek.protocol.records.view import Headers, RecordFields, RecordView, view_records
 
 MAX_PARTITION_FETCH_BYTES = 1 << 20
 """Kafka's default for `max.partition.fetch.bytes`. The broker still returns a first batch that is larger."""
@@ -54,6 +57,9 @@ REBALANCE_TIMEOUT_MS = 45_000
 FENCED_ERRORS = (ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH)
 
 PartitionsByTopicId = dict[bytes, list[int]]
+RangePredicate = Callable[[bytes, int, int], bool]
+"""Called with a buffer, and the start and end of one or more encoded records in it."""
+RECORDS_PER_RANGE = 32
 
 
 FETCH_MAX_WAIT_S = 0.5
@@ -65,27 +71,68 @@ STALE_COMMIT_ERRORS = (ErrorCode.STALE_MEMBER_EPOCH, ErrorCode.UNKNOWN_MEMBER_ID
 """Commit errors that mean the group has rebalanced. They are ignored, so records may be consumed twice."""
 
 
-class ConsumerRecord(NamedTuple):
-    """A consumed record with its partition and batch metadata."""
+class ConsumerBatch(NamedTuple):
+    """Valid records of one partition, in order. Their fields are decoded on request, for all records together.
+
+    Attributes:
+        batch_headers: The header of each record's batch. All have the same timestamp type and leader epoch.
+    """
 
     partition: TopicPartition
-    record: Record
-    timestamp_type: TimestampType
-    leader_epoch: int
+    views: list[RecordView]
+    batch_headers: list[BatchHeader]
+
+    def select(self, select_from: Callable[[list[Any]], list[Any]]) -> ConsumerBatch:
+        """Return some of the records, given a function that selects them from a list."""
+        return ConsumerBatch(self.partition, select_from(self.views), select_from(self.batch_headers))
+
+    def get_offset(self, index: int) -> int:
+        """Return the offset of one record."""
+        return self.batch_headers[index].base_offset + self.views[index].offset_delta
+
+    def list_fields(self) -> list[RecordFields]:
+        """Decode each record completely."""
+        return list(map(RecordView.fields, self.views, self.batch_headers))
+
+    def list_data(self, field: str) -> list[bytes | None]:
+        """Return the "key" or "value" of each record."""
+        return list(map(getattr(RecordView, field), self.views))
+
+    def list_headers(self) -> list[Headers]:
+        """Return the headers of each record."""
+        return list(map(RecordView.headers, self.views))
 
 
 class CompletedFetch(NamedTuple):
-    """The result of fetching one partition: records and the next fetch offset, or an error code."""
+    """The result of fetching one partition: records and the next fetch offset, or an error code.
+
+    Attributes:
+        batches: Empty unless records were fetched. A batch has no records if none of them was wanted.
+        has_more: Whether the partition has more records to read after `next_offset`.
+    """
 
     partition: TopicPartition
-    records: list[ConsumerRecord]
+    batches: list[ConsumerBatch]
     next_offset: int
     error_code: int
+    has_more: bool = False
+
+    @property
+    def records(self) -> list[Record]:
+        """The records of all batches."""
+        return [Record(*fields) for batch in self.batches for fields in batch.list_fields()]
 
     def before(self, end_offset: int) -> CompletedFetch:
         """Return the part of the result that precedes an offset."""
-        records = [message for message in self.records if message.record.offset < end_offset]
-        return self._replace(records=records, next_offset=min(self.next_offset, end_offset))
+        if self.next_offset <= end_offset:
+            return self
+        counts = [bisect_left(range(len(each.views)), end_offset, key=each.get_offset) for each in self.batches]
+        batches = [
+            batch.select(itemgetter(slice(count)))
+            for batch, count in zip(self.batches, counts, strict=True)
+            if count or not batch.views
+        ]
+        return self._replace(batches=batches, next_offset=end_offset)
 
 
 def fetch(
@@ -94,6 +141,7 @@ def fetch(
     *,
     max_wait_ms: int,
     isolation_level: int = READ_UNCOMMITTED,
+    is_wanted: RangePredicate | None = None,
 ) -> list[CompletedFetch]:
     """Send one Fetch request to each partition leader.
 
@@ -101,6 +149,7 @@ def fetch(
         positions: Fetch offset by partition.
         max_wait_ms: Maximum time the broker waits for new records.
         isolation_level: READ_UNCOMMITTED or READ_COMMITTED.
+        is_wanted: Tests the uncompressed bytes of each batch, and then of each of its records, before they are decoded.
 
     Returns:
         Per-partition results. Partitions without a leader have LEADER_NOT_AVAILABLE or UNKNOWN_TOPIC_OR_PARTITION.
@@ -108,61 +157,118 @@ def fetch(
     Raises:
         BrokerConnectionError: A leader is unreachable.
     """
-    by_leader, errors = client.fetch_metadata(sorted({tp.topic for tp in positions})).group_by_leader(positions)
-    for error in errors.values():
-        if error.code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
-            raise error
-    results = [CompletedFetch(partition, [], positions[partition], error.code) for partition, error in errors.items()]
-    connections = [client.connection(leader) for leader in by_leader]
-    timeout_s = client.config.request_timeout_s + max_wait_ms / 1000
-    try:
-        for connection, partitions in zip(connections, by_leader.values(), strict=True):
-            request = build_fetch(
-                {tp: positions[tp] for tp in partitions},
-                partition_max_bytes=MAX_PARTITION_FETCH_BYTES,
-                max_wait_ms=max_wait_ms,
-                isolation_level=isolation_level,
-            )
-            connection.send(request, max_version=MAX_FETCH_VERSION)
-        responses = [connection.receive(timeout_s=timeout_s) for connection in connections]
-    except ClientError:
-        for leader in by_leader:  # the healthy connections may have unread responses
-            client.disconnect(leader)
-        raise
-    for connection, response in zip(connections, responses, strict=True):
-        for partition, partition_data in parse_fetch(response).items():
-            if partition not in positions:
-                raise ClientError(f"{connection.address} returned unrequested partition {partition}")
-            results.append(_parse_partition_data(partition, partition_data, positions[partition], isolation_level))
-    return results
+    pending = _PendingFetch(client, positions, isolation_level)
+    pending.send(max_wait_ms)
+    pending.receive()
+    return pending.parse(is_wanted)
+
+
+class _PendingFetch:
+    """The steps of `fetch`. The client must send no other request between `send` and `receive`."""
+
+    def __init__(self, client: ClusterClient, positions: Mapping[TopicPartition, int], isolation_level: int) -> None:
+        self.positions = positions
+        self._client = client
+        self._isolation_level = isolation_level
+        cluster = client.fetch_metadata(sorted({tp.topic for tp in positions}))
+        self._by_leader, self._errors = cluster.group_by_leader(positions)
+        for error in self._errors.values():
+            if error.code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+                raise error
+        self._connections = [client.connection(leader) for leader in self._by_leader]
+        self._timeout_s = client.config.request_timeout_s
+        self._responses: list[Any] = []
+
+    def send(self, max_wait_ms: int) -> None:
+        self._timeout_s += max_wait_ms / 1000
+        with self._disconnect_on_error():
+            for connection, partitions in zip(self._connections, self._by_leader.values(), strict=True):
+                request = build_fetch(
+                    {tp: self.positions[tp] for tp in partitions},
+                    partition_max_bytes=MAX_PARTITION_FETCH_BYTES,
+                    max_wait_ms=max_wait_ms,
+                    isolation_level=self._isolation_level,
+                )
+                connection.send(request, max_version=MAX_FETCH_VERSION)
+
+    def receive(self) -> None:
+        with self._disconnect_on_error():
+            self._responses = [connection.receive(timeout_s=self._timeout_s) for connection in self._connections]
+
+    def parse(self, is_wanted: RangePredicate | None) -> list[CompletedFetch]:
+        positions = self.positions
+        results = [CompletedFetch(tp, [], positions[tp], error.code) for tp, error in self._errors.items()]
+        for connection, response in zip(self._connections, self._responses, strict=True):
+            for tp, data in parse_fetch(response).items():
+                if tp not in positions:
+                    raise ClientError(f"{connection.address} returned unrequested partition {tp}")
+                results.append(_parse_partition_data(tp, data, positions[tp], self._isolation_level, is_wanted))
+        return results
+
+    @contextmanager
+    def _disconnect_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except ClientError:
+            for leader in self._by_leader:  # the healthy connections may have unread responses
+                self._client.disconnect(leader)
+            raise
 
 
 def _parse_partition_data(
-    partition: TopicPartition, partition_data: Any, fetch_offset: int, isolation_level: int
+    partition: TopicPartition,
+    partition_data: Any,
+    fetch_offset: int,
+    isolation_level: int,
+    is_wanted: RangePredicate | None,
 ) -> CompletedFetch:
     if partition_data.error_code or not partition_data.records:
         return CompletedFetch(partition, [], fetch_offset, partition_data.error_code)
     aborted = partition_data.aborted_transactions if isolation_level == READ_COMMITTED else None
     tracker = AbortedBatchTracker((txn.producer_id, txn.first_offset) for txn in aborted or ())
-    records: list[ConsumerRecord] = []
-    next_offset = fetch_offset
+    buffer = bytes(partition_data.records)
+    batches: list[ConsumerBatch] = []
+    next_offset, last_metadata = fetch_offset, None
     try:
-        for batch_position, header in iter_batches(partition_data.records):
-            if not has_valid_crc(partition_data.records, batch_position, header):
+        for position, header in iter_batches(buffer):
+            if not has_valid_crc(buffer, position, header):
                 raise RecordsError(f"CRC mismatch in batch at offset {header.base_offset}")
-            if not tracker.is_aborted(partition_data.records, batch_position, header) and not header.is_control:
-                timestamp_type, epoch = header.timestamp_type, header.partition_leader_epoch
-                records += [
-                    ConsumerRecord(partition, record, timestamp_type, epoch)
-                    for record in iter_records(partition_data.records, batch_position, header, max_size=2**31 - 1)
-                    if record.offset >= fetch_offset
-                ]
+            if not (aborted and tracker.is_aborted(buffer, position, header)) and not header.is_control:
+                views = _view_batch(buffer, position, header, is_wanted)
+                if header.base_offset < fetch_offset:
+                    views = [view for view in views if header.base_offset + view.offset_delta >= fetch_offset]
+                if views or (is_wanted and header.record_count):
+                    if (metadata := (header.timestamp_type, header.partition_leader_epoch)) != last_metadata:
+                        batches.append(ConsumerBatch(partition, [], []))
+                        last_metadata = metadata
+                    batches[-1].views.extend(views)
+                    batches[-1].batch_headers.extend(repeat(header, len(views)))
             next_offset = max(next_offset, header.next_offset)
     except RecordsError as error:
-        if not records:  # otherwise the next fetch starts at this batch and reports it
+        if not batches:  # otherwise the next fetch starts at this batch and reports it
             advice = "If `odradek status` shows no damage, restart the broker, which then checks its segments."
             raise ClientError(f"{partition} cannot be read at offset {next_offset}: {error}. {advice}") from error
-    return CompletedFetch(partition, records, next_offset, 0)
+    end_offset = (
+        partition_data.last_stable_offset if isolation_level == READ_COMMITTED else partition_data.high_watermark
+    )
+    return CompletedFetch(partition, batches, next_offset, 0, next_offset < end_offset)
+
+
+def _view_batch(data: bytes, position: int, header: BatchHeader, is_wanted: RangePredicate | None) -> list[RecordView]:
+    """Return the wanted records of a batch, or raise RecordsError."""
+    start, end = position + HEADER_SIZE, position + header.size_bytes
+    if header.codec:
+        data = decompress(header.codec, memoryview(data)[start:end], max_size=MAX_INT32)
+        start, end = 0, len(data)
+    if is_wanted and not is_wanted(data, start, end):
+        return []
+    views = list(view_records(data, header.record_count, start, end))
+    if is_wanted:
+        ranges = (views[index : index + RECORDS_PER_RANGE] for index in range(0, len(views), RECORDS_PER_RANGE))
+        wanted = (each for each in ranges if is_wanted(data, each[0].start, each[-1].end))
+        views = [view for each in wanted for view in each if is_wanted(data, view.start, view.end)]
+    deque(map(RecordView.headers, views, repeat(True)), maxlen=0)  # only validates them
+    return views
 
 
 def _build_loss_error(partition: TopicPartition, offset: int) -> ResponseError:
@@ -232,6 +338,12 @@ class MembershipManager:
                 self._send_heartbeat(LEAVE_GROUP_MEMBER_EPOCH)
 
     def _send_heartbeat(self, epoch: int) -> Any:
+        from odradek.protocol.messages.consumer_group_heartbeat import (
+            ConsumerGroupHeartbeatRequest,
+            RequestTopicPartitions,
+        )
+        from odradek.protocol.messages.find_coordinator import GROUP_KEY_TYPE
+
         is_joining, is_leaving = epoch == JOIN_GROUP_MEMBER_EPOCH, epoch == LEAVE_GROUP_MEMBER_EPOCH
         owned_partitions = [
             RequestTopicPartitions(topic_id=topic_id, partitions=indexes)
@@ -343,6 +455,8 @@ class SimpleConsumer:
         auto_commit: Whether to commit processed offsets. Ignored without a group.
         stop_at_end: Whether to read each partition only up to the end offset that it had when it was assigned.
         on_disconnect: Called with each connection error that will be retried.
+        prefetches: Whether to request the next records while the caller processes a result. The caller must then not
+            use the client for other requests.
     """
 
     def __init__(
@@ -356,6 +470,7 @@ class SimpleConsumer:
         auto_commit: bool = True,
         stop_at_end: bool = False,
         on_disconnect: Callable[[BrokerConnectionError], None] = lambda failure: None,
+        prefetches: bool = False,
     ) -> None:
 
         self._client = client
@@ -373,8 +488,8 @@ class SimpleConsumer:
         self.is_surplus_member = False  # only with stop_at_end: the group has no partition for this member
         self._was_connected = False
         self._pending_commits: dict[TopicPartition, int] = {}
-        # From each partition's latest non-empty fetch: (offset of its last record, next fetch offset).
-        self._last_fetch_offsets: dict[TopicPartition, tuple[int, int]] = {}
+        self._prefetches = prefetches
+        self._prefetch: _PendingFetch | None = None
 
     def is_finished(self) -> bool:
         """Return whether `stop_at_end` is set and all records were returned."""
@@ -386,22 +501,23 @@ class SimpleConsumer:
     def _is_at_end(self, partition: TopicPartition) -> bool:
         return partition in self._end_offsets and self._positions.get(partition, -1) >= self._end_offsets[partition]
 
-    def poll(self, timeout_s: float) -> list[ConsumerRecord]:
-        """Fetch the next records.
+    def poll(self, timeout_s: float, is_wanted: RangePredicate | None = None) -> list[CompletedFetch]:
+        """Fetch the next records. See `fetch` for `is_wanted`.
 
         The caller must have finished processing the previous result. After the first successful poll, connection errors
         are retried instead of raised.
 
         Returns:
-            The records. May be empty even before the timeout expires.
+            The results that have batches. May be empty even before the timeout expires.
 
         Raises:
             ClientError: A non-retriable error occurred, or the initial connection failed.
         """
+        prefetched = self._receive_prefetch()
         try:
             self._update_assignment()
             self._initialize_positions()
-            results = self._fetch_once(timeout_s)
+            results = self._fetch_once(timeout_s, is_wanted, prefetched)
             self._was_connected = True
         except BrokerConnectionError as failure:
             if not self._was_connected:
@@ -409,31 +525,60 @@ class SimpleConsumer:
             self._on_disconnect(failure)
             self._client.config.sleep(FETCH_MAX_WAIT_S)
             return []
-        polled: list[ConsumerRecord] = []
-        for partition, records, next_offset, code in results:
+        for partition, batches, next_offset, code, _ in results:
             if code == ErrorCode.CORRUPT_MESSAGE:
                 raise _build_loss_error(partition, next_offset)
             if code and code != ErrorCode.OFFSET_OUT_OF_RANGE and not is_retriable(code):
                 raise ResponseError(code)
             if not code:
-                if records:
-                    self._last_fetch_offsets[partition] = (records[-1].record.offset, next_offset)
-                elif next_offset > self._positions[partition]:
+                if not batches and next_offset > self._positions[partition]:
                     self._pending_commits[partition] = next_offset
                 self._positions[partition] = next_offset
-                polled += records
+        polled = [result for result in results if result.batches]
         if not polled and any(result.error_code for result in results):
             self._client.config.sleep(min(timeout_s, ERROR_BACKOFF_S))
+        if self._prefetches and any(result.has_more and not self._is_at_end(result.partition) for result in polled):
+            self._send_prefetch()
         return polled
 
-    def _fetch_once(self, timeout_s: float) -> list[CompletedFetch]:
+    def _get_fetch_positions(self) -> dict[TopicPartition, int]:
+        return {tp: offset for tp, offset in self._positions.items() if not self._is_at_end(tp)}
+
+    def _send_prefetch(self) -> None:
+        """Request records that exist already. Errors are ignored, because the next poll then fetches again."""
+        with suppress(ClientError):
+            pending = _PendingFetch(self._client, self._get_fetch_positions(), self._isolation_level)
+            pending.send(max_wait_ms=0)
+            self._prefetch = pending
+
+    def _receive_prefetch(self) -> _PendingFetch | None:
+        """Read the responses to a prefetch, which frees the connections for other requests."""
+        pending, self._prefetch = self._prefetch, None
+        if pending is not None:
+            try:
+                pending.receive()
+            except ClientError:
+                return None
+        return pending
+
+    def _fetch_once(
+        self, timeout_s: float, is_wanted: RangePredicate | None, prefetched: _PendingFetch | None
+    ) -> list[CompletedFetch]:
         """Fetch once and reset any positions that are out of range."""
-        positions = {tp: offset for tp, offset in self._positions.items() if not self._is_at_end(tp)}
+        positions = self._get_fetch_positions()
         if not positions:
             self._client.config.sleep(min(timeout_s, ERROR_BACKOFF_S))
             return []
-        wait_ms = int(min(timeout_s, FETCH_MAX_WAIT_S) * 1000)
-        results = fetch(self._client, positions, max_wait_ms=wait_ms, isolation_level=self._isolation_level)
+        if prefetched is not None and prefetched.positions == positions:
+            results = prefetched.parse(is_wanted)
+        else:
+            results = fetch(
+                self._client,
+                positions,
+                max_wait_ms=int(min(timeout_s, FETCH_MAX_WAIT_S) * 1000),
+                isolation_level=self._isolation_level,
+                is_wanted=is_wanted,
+            )
         out_of_range = [result.partition for result in results if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE]
         if out_of_range:
             offsets = self._look_up_offsets(out_of_range, self._start_position.reset_strategy)
@@ -443,16 +588,13 @@ class SimpleConsumer:
                 self._seek(self._look_up_offsets(beyond_end, LATEST))
         return [each.before(self._end_offsets[each.partition]) for each in results] if self._stop_at_end else results
 
-    def mark_processed(self, message: ConsumerRecord) -> None:
-        """Mark a record and all earlier records in its partition as ready to commit.
+    def mark_processed(self, partition: TopicPartition, next_offset: int) -> None:
+        """Mark the records before an offset as ready to commit.
 
-        Args:
-            message: A record returned by the latest `poll`.
+        After the last record of a result, pass the result's `next_offset`, which also covers the transaction markers
+        and compaction gaps that follow the record.
         """
-        last_offset, next_offset = self._last_fetch_offsets[message.partition]
-        offset = message.record.offset
-        # If this is the last fetched record, commit past any transaction markers and compaction gaps that follow it.
-        self._pending_commits[message.partition] = next_offset if offset == last_offset else offset + 1
+        self._pending_commits[partition] = next_offset
 
     def commit(self) -> None:
         """Commit the processed offsets.
@@ -464,6 +606,9 @@ class SimpleConsumer:
         member = self._membership
         if member is None or not self._auto_commit or not offsets:
             return
+        from odradek.broker.client.groups import commit_offsets
+
+        self._receive_prefetch()
         try:
             commit_offsets(
                 self._client, member.group_id, offsets, member_id=member.member_id, member_epoch=member.member_epoch
@@ -482,6 +627,7 @@ class SimpleConsumer:
             self.commit()
         finally:
             if self._membership is not None:
+                self._receive_prefetch()
                 self._membership.leave()
 
     # --- assignment
@@ -501,6 +647,8 @@ class SimpleConsumer:
 
     def _others_own_all_partitions(self, member: MembershipManager) -> bool:
         """Return whether an empty assignment is final. A heartbeat does not reveal pending partitions."""
+        from odradek.broker.client.groups import describe_group
+
         self._subscribed = self._partition_source.poll_assignment() or self._subscribed
         group = describe_group(self._client, member.group_id)
         owned = {tp for other in group.members if other.member_id != member.member_id for tp in other.partitions}
@@ -520,6 +668,8 @@ class SimpleConsumer:
             self._end_offsets |= self._look_up_offsets(added, LATEST)
             added = [tp for tp in added if tp in self._end_offsets]
         if self._membership is not None:
+            from odradek.broker.client.groups import fetch_committed_offsets
+
             committed = fetch_committed_offsets(self._client, self._membership.group_id)
             self._positions.update((tp, committed[tp].offset) for tp in added if tp in committed)
         self._seek(self._find_start_offsets([tp for tp in added if tp not in self._positions]))
@@ -564,9 +714,7 @@ class SimpleConsumer:
                     if not is_retriable(code) or not backoff.can_retry():
                         raise ResponseError(code)
                     backoff.sleep()
-                found += (
-                    (each.record.timestamp, each.record.offset, partition) for each in result.before(end_offset).records
-                )
+                found += ((each.timestamp, each.offset, partition) for each in result.before(end_offset).records)
                 offset = result.next_offset
             tail += reversed(found)
             end_offset, step = start_offset, step * 4

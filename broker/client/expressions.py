@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 from jmespath.exceptions import JMESPathError
 from jmespath.functions import REVERSE_TYPES_MAP, TYPES_MAP, Functions
@@ -93,6 +94,7 @@ class Expression:
             _validate(self._tree)
             if _is_constant(self._tree):
                 raise InvalidExpression("it names no field")
+            _prepare_operands(self._tree)
         except (ValueError, RecursionError) as error:
             # The library's messages refer to the rewritten text.
             reason = error if isinstance(error, InvalidExpression) else "check its operators, quotes and brackets"
@@ -191,9 +193,29 @@ def _validate(node: Any, depth: int = 0) -> None:
 
 
 def _is_constant(node: Any) -> bool:
-    return bool(node["type"] == "literal") or (
-        node.get("value") == _UNQUOTED and all(map(_is_constant, node["children"]))
-    )
+    return bool(node["type"] == "literal") or (_is_unquoted(node) and all(map(_is_constant, node["children"])))
+
+
+def _prepare_operands(node: Any) -> None:
+    """Evaluate the constant right operands of comparisons once. Each evaluation is still charged for their steps."""
+    if node["type"] == "slice":
+        return
+    if node["type"] == "comparator" and _is_constant(node["children"][1]):
+        interpreter = _Interpreter(sys.maxsize)
+        operands = interpreter.evaluate_operands(node["children"][1], None)
+        node["operands"] = operands, sys.maxsize - interpreter.remaining_steps
+    for child in node["children"]:
+        _prepare_operands(child)
+
+
+class _Operand(NamedTuple):
+    """A reading of the right operand of a comparison, and its value as a time and as a number."""
+
+    value: Any
+    time_us: int | None
+    number: Any
+    rounded: float | None
+    """The nearest float, if the number is a Decimal."""
 
 
 class _Parser(Parser):
@@ -207,18 +229,20 @@ class _Interpreter(TreeInterpreter):
     """Evaluates an expression once. Each node, element and CHARS_PER_STEP characters cost a step."""
 
     def __init__(self, max_steps: int) -> None:
-        super().__init__()
-        self._remaining_steps = max_steps
+        # The library's constructor takes longer than a comparison. The methods that need it are overridden.
+        self.remaining_steps = max_steps
         self._was_field_missing = False
 
     def _charge(self, steps: int) -> None:
-        self._remaining_steps -= steps
-        if self._remaining_steps < 0:
+        self.remaining_steps -= steps
+        if self.remaining_steps < 0:
             raise WorkLimitExceeded
 
     def charge_size(self, value: Any) -> Any:
         """Charge for everything in a value, and return it. Shared parts count each time that they occur."""
-        if not isinstance(value, (list, dict, str, int)) or (isinstance(value, str) and len(value) < CHARS_PER_STEP):
+        if type(value) not in _SIZED_TYPES or (type(value) is str and len(value) < CHARS_PER_STEP):
+            return value
+        if type(value) is int and value.bit_length() < CHARS_PER_STEP:
             return value
         pending = [value]
         while pending:
@@ -230,11 +254,16 @@ class _Interpreter(TreeInterpreter):
                 self._charge((len(item) if isinstance(item, str) else item.bit_length()) // CHARS_PER_STEP)
         return value
 
-    def visit(self, node: Any, *args: Any, **kwargs: Any) -> Any:
+    def visit(self, node: Any, value: Any) -> Any:
         # The library's method cache would create a reference cycle for each record.
-        result = getattr(self, f"visit_{node['type']}")(node, *args)
-        self._charge(1 + len(result) // CHARS_PER_STEP if isinstance(result, list) else 1)
-        return self.charge_size(result) if node["type"].startswith(("multi_select", "literal")) else result
+        result = _VISITORS[node["type"]](self, node, value)
+        self.remaining_steps -= 1 + len(result) // CHARS_PER_STEP if type(result) is list else 1
+        if self.remaining_steps < 0:  # `_charge` would double the cost of a node
+            raise WorkLimitExceeded
+        return self.charge_size(result) if node["type"] in _SIZED_NODES else result
+
+    def visit_multi_select_dict(self, node: Any, value: Any) -> Any:
+        return None if value is None else {child["value"]: self.visit(child, value) for child in node["children"]}
 
     def visit_field(self, node: Any, value: Any) -> Any:
         """Also look into each element of an array, and into names that contain periods."""
@@ -260,46 +289,56 @@ class _Interpreter(TreeInterpreter):
 
     def visit_comparator(self, node: Any, value: Any) -> bool:
         """Return whether the left operand, or one of its elements, satisfies the comparison."""
-        operator, (left_node, right_node) = str(node["value"]), node["children"]
+        operator, (left_node, right_node) = node["value"], node["children"]
         left = self.charge_size(self.visit(left_node, value))
-        is_missing = left is None and self._was_field_missing
-        if right_node["type"] != "function_expression" or right_node["value"] != _UNQUOTED:
-            rights = [self.visit(right_node, value)]
+        if left is None and self._was_field_missing and _is_null(right_node):
+            return False
+        if prepared := node.get("operands"):
+            rights, steps = prepared
+            self._charge(steps)
         else:
-            text, meaning = right_node["children"][0].get("value"), self.visit(right_node["children"][1], value)
-            if isinstance(meaning, float):
-                meaning = _to_number(text) or meaning  # with all of its digits
-            is_null = text in ("null", "NULL", "None")
-            if is_null and is_missing:
-                return False
-            rights = [text, meaning] if is_null or meaning not in (None, text) else [text]
-            if len(right_node["children"]) == 4:
-                phrase, condition = (self.visit(child, value) for child in right_node["children"][2:])
-                rights = [phrase, *rights] if is_true(condition) else [phrase]
-        lefts = [left, *left] if isinstance(left, list) else [left]
-        self.charge_size(rights[-1])
+            rights = self.evaluate_operands(right_node, value)
+        lefts = (left, *left) if isinstance(left, list) else (left,)
         for right in rights if operator in ("eq", "ne") else rights[-1:]:
             for item in lefts:
                 if self._compare("eq" if operator == "ne" else operator, item, right):
-                    return operator != "ne"
-        return operator == "ne"
+                    return bool(operator != "ne")
+        return bool(operator == "ne")
 
-    def _compare(self, operator: str, left: Any, right: Any) -> bool:
+    def evaluate_operands(self, node: Any, value: Any) -> list[_Operand]:
+        """Return the readings of the right operand of a comparison."""
+        if not _is_unquoted(node):
+            rights = [self.visit(node, value)]
+        else:
+            text, meaning = node["children"][0].get("value"), self.visit(node["children"][1], value)
+            if isinstance(meaning, float):
+                meaning = _to_number(text) or meaning  # with all of its digits
+            rights = [text, meaning] if _is_null(node) or meaning not in (None, text) else [text]
+            if len(node["children"]) == 4:
+                phrase, condition = (self.visit(child, value) for child in node["children"][2:])
+                rights = [phrase, *rights] if is_true(condition) else [phrase]
+        self.charge_size(rights[-1])
+        return list(map(_to_operand, rights))
+
+    def _compare(self, operator: str, left: Any, operand: _Operand) -> bool:
         """Compare times and numbers in strings by value. Decimals and Protobuf's 64-bit integers are strings."""
         self._charge(1)
+        right, right_us, right_number, rounded = operand
         are_strings = isinstance(left, str) and isinstance(right, str)
-        if (right_us := _to_time_us(right)) is not None and (left_us := _to_time_us(left, is_time=True)) is not None:
+        if right_us is not None and (left_us := _to_time_us(left, is_time=True)) is not None:
             self._charge(4)
             unit_us = DAY_US if len(right) == len("2026-01-31") else 1
             left, right = left_us // unit_us, right_us // unit_us
         elif operator == "eq" and (are_strings or (isinstance(left, str) and _PADDED_NUMBER.fullmatch(left))):
             return bool(left == right)
-        elif (number := _to_number(left)) is not None:
-            left, right = number, _to_number(right)
+        elif (number := left if type(left) is float else _to_number(left)) is not None:
+            left, right = number, right_number
             if right is None:
                 return False
-            if {type(left), type(right)} == {float, Decimal}:
-                left, right = float(left), float(right)
+            if type(left) is float and type(right) is Decimal:
+                right = rounded
+            elif type(left) is Decimal and type(right) is float:
+                left = float(left)
         elif not are_strings and operator != "eq":
             return False
         return bool(self.COMPARATOR_FUNC[operator](left, right))
@@ -320,6 +359,24 @@ class _Interpreter(TreeInterpreter):
             return Functions().call_function(name, arguments)
         except (JMESPathError, TypeError, ValueError, ArithmeticError):
             return None
+
+
+_VISITORS = {name.removeprefix("visit_"): getattr(_Interpreter, name) for name in dir(_Interpreter) if "visit_" in name}
+_SIZED_TYPES = frozenset({list, dict, str, int})
+_SIZED_NODES = frozenset({"multi_select_dict", "multi_select_list", "literal"})
+
+
+def _is_unquoted(node: Any) -> bool:
+    return bool(node["type"] == "function_expression" and node["value"] == _UNQUOTED)
+
+
+def _is_null(node: Any) -> bool:
+    return _is_unquoted(node) and node["children"][0].get("value") in ("null", "NULL", "None")
+
+
+def _to_operand(value: Any) -> _Operand:
+    number = _to_number(value)
+    return _Operand(value, _to_time_us(value), number, float(number) if type(number) is Decimal else None)
 
 
 def is_true(result: Any) -> bool:

@@ -6,12 +6,14 @@ import json
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from enum import Enum, auto
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from odradek._json import parse_number, serialize_json
 from odradek.broker.client.expressions import MAX_LENGTH, Expression, InvalidExpression, WorkLimitExceeded, is_true
 from odradek.protocol.records.schema_id import remove_schema_id
+from odradek.protocol.records.varint import encode_varint
 
 MAX_INLINE_STEPS = 5_000
 """The work for one value on the event loop, which takes a few milliseconds. Elsewhere, each byte adds a step."""
@@ -22,7 +24,44 @@ _SIMPLE_EQUALITY = re.compile(
 )
 _EXPONENT = re.compile(rb"[eE](?<=\d.)")
 _BYTE_ESCAPE = re.compile(rb"\\x([0-9a-fA-F]{2})")
+_NON_STRING_BYTES = b"{}[],:+-.0123456789eE true false null NaN Infinity".replace(b" ", b"")
+"""The bytes that compact JSON has outside its strings."""
+_MAX_ESCAPE_BYTES = len(rb"\uffff")
 _DECODER, _COLUMN_ENCODER = json.JSONDecoder(parse_float=parse_number), json.JSONEncoder(ensure_ascii=False)
+
+
+class Findings(NamedTuple):
+    """The conditions that a decoded key or value meets."""
+
+    has_key: bool
+    has_text: bool
+    has_field: bool | None
+    """None if the filter needs too much work for the value."""
+
+
+class Mismatch(Enum):
+    """The first condition that a record does not meet."""
+
+    KEY = auto()
+    HEADER = auto()
+    FIELD = auto()
+    FIELD_LIMIT = auto()
+    """The value is too large to evaluate the condition on a field."""
+    TEXT = auto()
+
+
+class Needles(NamedTuple):
+    """Byte strings and JSON escapes, of which the encoded form of every matching record contains one."""
+
+    literals: tuple[bytes, ...]
+    escapes: re.Pattern[bytes] | None = None
+
+    def occur_in(self, data: bytes, start: int, end: int) -> bool:
+        """Return whether a needle starts in a range. If none does, the records there need no decoding."""
+        for literal in self.literals:
+            if data.find(literal, start, end + len(literal)) >= 0:
+                return True
+        return self.escapes is not None and self.escapes.search(data, start, end + _MAX_ESCAPE_BYTES) is not None
 
 
 class ContentFilter:
@@ -31,7 +70,6 @@ class ContentFilter:
     Attributes:
         keys: The readings of the key; see `_list_readings`. `texts`, `header_names` and `header_values` are similar.
         whole_keys: These readings, and the key as each binary type that can represent it.
-        escape_prefix: JSON that has the text only in an escaped form contains these bytes.
 
     Raises:
         InvalidExpression: `field` or `columns` is invalid.
@@ -59,9 +97,66 @@ class ContentFilter:
         if len(names := split_columns(columns)) > MAX_COLUMNS or len(columns) > MAX_LENGTH:
             raise InvalidExpression(f"Choose at most {MAX_COLUMNS} columns, in {MAX_LENGTH} characters.")
         self._columns = [Expression(name) for name in names]
-        self.escape_prefix = b"\\" if re.search(rb'["/\\\x00-\x1f]', b"".join(self.texts)) else b"\\u"
+        self._escapes = _compile_escapes(self.texts)
         self._escaped_texts = [_quote(each.decode(errors="surrogateescape"))[1:-1] for each in self.texts]
         self._quoted_keys = [_quote(each.decode(errors="replace")).encode() for each in self.keys]
+
+    def find_needles(self, *, decodes_schemas: bool) -> Needles | None:
+        """Return the needles of the most selective condition, or None if any record may match."""
+        names = _with_lengths(self.header_names) if self.header_names[0] else self.header_names
+        header = max(self.header_values, names, key=lambda readings: len(readings[0]))
+        if not decodes_schemas:
+            if self.key and self.is_whole_key:
+                return Needles(_with_lengths(self.whole_keys))
+            if self.key and not re.fullmatch("[-0-9a-f]+", self.key):  # otherwise it may be in a binary key
+                return Needles(self.keys)
+            if len(self.text) > len(header[0]):
+                return Needles(self.texts, self._escapes)
+        return Needles(header) if header[0] else None
+
+    def inspect_decoded(self, text: bytes) -> Findings:
+        """Evaluate the conditions on the JSON of a key or value that has a schema."""
+        has_key = bool(self.key) and self.has_key(text, is_decoded=True)
+        return Findings(has_key, self.has_text(text), self.has_field(text))
+
+    def find_mismatch(
+        self,
+        key: bytes,
+        value: bytes,
+        list_headers: Callable[[], Iterable[tuple[bytes, bytes]]],
+        decoded_key: Findings | None = None,
+        decoded_value: Findings | None = None,
+        may_parse: Callable[[bytes], bool] | None = None,
+    ) -> Mismatch | None:
+        """Return None if a record meets each condition, as bytes or decoded.
+
+        Args:
+            key: Empty for null, as are the value and the header values.
+            decoded_key: The result of `inspect_decoded`, or None if the key was not decoded. Likewise for the value.
+            may_parse: On the event loop, returns whether a key or value is small enough to parse.
+        """
+        if self.key and not ((decoded_key and decoded_key.has_key) or self.has_key(key)):
+            return Mismatch.KEY
+        if self.header and not self.has_header(list_headers()):
+            return Mismatch.HEADER
+        if self.field:
+            if decoded_value:
+                result = decoded_value.has_field
+            elif may_parse:
+                result = self.has_field(value, is_inline=True) if may_parse(value) else None
+            else:
+                result = self.has_field(value)
+            if not result:
+                return Mismatch.FIELD_LIMIT if result is None else Mismatch.FIELD
+        is_match = (
+            not self.text
+            or (decoded_key and decoded_key.has_text)
+            or (decoded_value and decoded_value.has_text)
+            or self.has_text(value, may_parse or bool)
+            or self.has_text(key, may_parse or bool)
+            or self.has_text_in_headers(list_headers())
+        )
+        return None if is_match else Mismatch.TEXT
 
     def has_key(self, data: bytes, *, is_decoded: bool = False) -> bool:
         """Return whether a key matches. A decoded string also matches without its quotes."""
@@ -84,7 +179,7 @@ class ContentFilter:
         """Return whether the data contains the text, either literally or with JSON escapes."""
         if _contains(data, self.texts):
             return True
-        if self.escape_prefix not in data or not may_parse(data):
+        if not self._escapes.search(data) or not may_parse(data):
             return False
         try:
             normalized = json.dumps(_parse(data), ensure_ascii=False, separators=(",", ":"))
@@ -94,7 +189,9 @@ class ContentFilter:
 
     def has_field(self, data: bytes, *, is_inline: bool = False) -> bool | None:
         """Return whether the data is JSON that satisfies `field`, or None if that is too much work to find out."""
-        if self.field is None or not self._may_have_operand(data) or (document := _read_document(data)) is None:
+        if self.field is None or (self._operand and not self._may_have_operand(data)):
+            return False
+        if (document := _read_document(data)) is None:
             return False
         try:
             result = self.field.evaluate(document, MAX_INLINE_STEPS + (0 if is_inline else len(data)))
@@ -153,7 +250,12 @@ def parse_binary_key(key_type: str, text: str) -> bytes:
 
 
 def _parse(data: bytes) -> Any:
-    return _DECODER.decode(remove_schema_id(data).decode())
+    """Like `_DECODER.decode`, whose own handling of white space takes a fifth of the time for a small record."""
+    text = (remove_schema_id(data) if data.startswith(b"\0") else data).strip(b" \t\r\n").decode()
+    document, end = _DECODER.raw_decode(text)
+    if end < len(text):
+        raise ValueError("extra data")
+    return document
 
 
 def _read_document(data: bytes) -> Any:
@@ -162,7 +264,7 @@ def _read_document(data: bytes) -> Any:
         document = _parse(data)
     except (ValueError, RecursionError):
         return None
-    is_envelope = isinstance(document, dict) and document.keys() == {"schema", "payload"}
+    is_envelope = isinstance(document, dict) and len(document) == 2 and document.keys() == {"schema", "payload"}
     return document | document["payload"] if is_envelope and isinstance(document["payload"], dict) else document
 
 
@@ -171,6 +273,23 @@ def _list_readings(text: str) -> tuple[bytes, ...]:
     literal = text.encode(errors="surrogateescape")
     unescaped = _BYTE_ESCAPE.sub(lambda match: bytes.fromhex(match[1].decode()), literal)
     return (literal,) if unescaped == literal else (literal, unescaped)
+
+
+def _compile_escapes(texts: tuple[bytes, ...]) -> re.Pattern[bytes]:
+    """Return a pattern for the escapes of which JSON has one if it contains a text only after it is normalized."""
+    if re.search(rb'["/\\\x00-\x1f]', b"".join(texts)):
+        return re.compile(rb"\\")
+    if not all(text.strip(_NON_STRING_BYTES) for text in texts):  # it may span several values, or be in a number
+        return re.compile(rb"\\u")
+    # Escapes of other characters cannot produce the text. Those of ASCII can, because some are normalized to others.
+    characters = {each for text in texts for each in text.decode(errors="surrogateescape") if not each.isascii()}
+    units = sorted(each.encode("utf-16-be", "surrogatepass")[:2].hex() for each in characters)
+    return re.compile(rb"\\u(?i:%s)" % "|".join(["00[0-7]", *units]).encode())
+
+
+def _with_lengths(fields: Iterable[bytes]) -> tuple[bytes, ...]:
+    """Prefix each field with its length, and also with the last byte of a length that is padded."""
+    return tuple(prefix + field for field in fields for prefix in (encode_varint(len(field)), b"\0"))
 
 
 def _contains(data: bytes, readings: tuple[bytes, ...]) -> bool:

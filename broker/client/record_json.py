@@ -15,6 +15,7 @@ import json
 from binascii import crc32
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek._json import COMPACT, has_own_spelling, parse_number, serialize_json
@@ -23,7 +24,7 @@ from odradek.protocol.records.batch import NO_TIMESTAMP, TimestampType
 from odradek.protocol.records.schema_id import SCHEMA_ID_HEADERS
 
 if TYPE_CHECKING:
-    from odradek.broker.client.consumer import ConsumerRecord
+    from odradek.broker.client.consumer import ConsumerBatch
 
 TIMESTAMP_TYPE_NAMES = {TimestampType.CREATE_TIME: "CreateTime", TimestampType.LOG_APPEND_TIME: "LogAppendTime"}
 DATA_FIELDS = ("key", "value")
@@ -32,6 +33,8 @@ KNOWN_FIELDS = {*INPUT_FIELDS, "topic", "offset", "timestampType", "leaderEpoch"
     field + suffix for field in DATA_FIELDS for suffix in ("SchemaId", "Original", "Error")
 }
 _CHECKSUM_ENCODER = json.JSONEncoder(sort_keys=True)
+_LINE_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=("\n", ":"))
+"""Writes each element of an array on a line, because a line break in a string is escaped."""
 
 
 class EditedData(NamedTuple):
@@ -63,27 +66,49 @@ class ParsedRecord(NamedTuple):
     partition: int | None = None
 
 
-def format_json(message: ConsumerRecord, **overrides: object) -> bytes:
-    """Return a record as one line of JSON. For a decoded value, pass `value=<parsed JSON>, valueSchemaId=<id>`."""
-    record = message.record
-    document = {
-        "topic": message.partition.topic,
-        "partition": message.partition.partition,
-        "offset": record.offset,
-        "timestamp": record.timestamp,
-        "timestampType": TIMESTAMP_TYPE_NAMES[message.timestamp_type],
-        "leaderEpoch": message.leader_epoch,
-        "key": bytes_to_json(record.key),
-        "value": bytes_to_json(record.value),
-        "headers": [[name, bytes_to_json(value)] for name, value in record.headers],
-        **overrides,
-    }
-    for field in DATA_FIELDS:
-        if f"{field}SchemaId" in overrides:
-            stored = base64.b64encode(getattr(record, field)).decode()
-            document[f"{field}Original"] = {"base64": stored, "checksum": _checksum(document, field)}
-    text = serialize_json(document) if overrides else COMPACT.encode(document)
-    return text.encode(errors="backslashreplace") + b"\n"
+def format_json(batch: ConsumerBatch, overrides: Sequence[Mapping[str, object]] = ()) -> bytes:
+    """Return each record as one line of JSON.
+
+    Args:
+        overrides: If given, the further members of each record. For a decoded value, they are `value`, which is parsed
+            JSON, and `valueSchemaId`.
+    """
+    if not (records := batch.list_fields()):
+        return b""
+    offsets, timestamps, stored_keys, stored_values, header_lists = zip(*records, strict=True)
+    keys, values = _format_data(stored_keys), _format_data(stored_values)
+    pairs = list(chain.from_iterable(header_lists))
+    names, contents = _encode_elements([name for name, _ in pairs]), _format_data([data for _, data in pairs])
+    headers = iter([f"[{name},{content}]" for name, content in zip(names, contents, strict=True)])
+    endings = [f"[{','.join(islice(headers, len(each)))}]" if each else "[]" for each in header_lists]
+    for index, members in enumerate(overrides):
+        further = {name: member for name, member in members.items() if name not in DATA_FIELDS}
+        for field, texts, originals in (("key", keys, stored_keys), ("value", values, stored_values)):
+            if f"{field}SchemaId" in members:
+                texts[index] = serialize_json(members[field])
+                stored = base64.b64encode(originals[index]).decode()
+                further[f"{field}Original"] = {"base64": stored, "checksum": _checksum(members, field)}
+        if further:
+            endings[index] += f",{COMPACT.encode(further)[1:-1]}"
+    topic, partition = COMPACT.encode(batch.partition.topic), batch.partition.partition
+    location = f'"topic":{topic},"partition":{partition}'
+    timestamp_type, epoch = batch.batch_headers[0].timestamp_type, batch.batch_headers[0].partition_leader_epoch
+    metadata = f'"timestampType":"{TIMESTAMP_TYPE_NAMES[timestamp_type]}","leaderEpoch":{epoch}'
+    lines = [
+        f'{{{location},"offset":{offset},"timestamp":{timestamp},{metadata},'
+        f'"key":{key},"value":{value},"headers":{ending}}}\n'
+        for offset, timestamp, key, value, ending in zip(offsets, timestamps, keys, values, endings, strict=True)
+    ]
+    return "".join(lines).encode(errors="backslashreplace")
+
+
+def _format_data(items: Sequence[bytes | None]) -> list[str]:
+    return _encode_elements(list(map(bytes_to_json, items)))
+
+
+def _encode_elements(elements: list[Any]) -> list[str]:
+    """Return the JSON text of each element, with one call of the encoder. An element has at most one member."""
+    return _LINE_ENCODER.encode(elements)[1:-1].split("\n") if elements else []
 
 
 def record_from_json(document: object) -> ParsedRecord:
@@ -224,7 +249,7 @@ def _is_base64(data: object) -> bool:
     return isinstance(data, dict) and data.keys() == {"base64"}
 
 
-def _checksum(document: dict[str, Any], field: str) -> int:
+def _checksum(document: Mapping[str, Any], field: str) -> int:
     """Ignore what other JSON tools change: white space, the order of names, and the spelling of a fraction."""
     content = [document.get(field), document.get(f"{field}SchemaId")]
     if has_own_spelling(content):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import lru_cache
+from itertools import accumulate
 from typing import Any, cast
 
 from odradek.broker.schemas import operations
@@ -23,6 +26,8 @@ from odradek.protocol.records.schema_id import SchemaId
 
 MAX_CACHED_SCHEMAS = 64
 MAX_ENCODED_BATCH = 4096
+MAX_CALL_BYTES, MAX_CALL_ITEMS = 1 << 20, 10_000
+"""One call to decode ends with the payload that reaches either limit, to stay well within the limits of the process."""
 _SCHEMA_STATUSES = (403, 404, 422)
 """The HTTP errors that concern one schema, and not the whole registry."""
 
@@ -34,6 +39,14 @@ def run_blocking(call: Coroutine[Any, Any, T]) -> T:
     except StopIteration as stop:
         return cast(T, stop.value)
     raise AssertionError("a blocking call has suspended")
+
+
+def _split_payloads(payloads: list[bytes]) -> Iterator[list[bytes]]:
+    positions, start = list(accumulate(map(len, payloads), initial=0)), 0
+    while start < len(payloads):
+        end = min(bisect_left(positions, positions[start] + MAX_CALL_BYTES, start), start + MAX_CALL_ITEMS)
+        yield payloads[start:end]
+        start = end
 
 
 class SchemaCodec:
@@ -86,14 +99,17 @@ class SchemaCodec:
         Raises:
             SchemaError: The registry or the schema process is unavailable, so the data may well be valid.
         """
-        payloads_by_id: dict[SchemaId, dict[int, bytes]] = {}
+        payloads_by_id: defaultdict[SchemaId, dict[int, bytes]] = defaultdict(dict)
         for index, item in enumerate(items):
             if item is not None:
-                payloads_by_id.setdefault(item.schema_id, {})[index] = item.payload
+                payloads_by_id[item.schema_id][index] = item.payload
         results: dict[int, bytes | SchemaError] = {}
-        for schema_id, payloads in payloads_by_id.items():
+        for schema_id, payloads in payloads_by_id.items():  # each schema is needed once, so the caches do not thrash
+            decoded: list[bytes | SchemaError] = []
             try:
-                decoded = self._decode_payloads(self.get_source(schema_id), list(payloads.values()))
+                source = self.get_source(schema_id)
+                for chunk in _split_payloads(list(payloads.values())):
+                    decoded += self._decode_payloads(source, chunk)
             except SchemaProcessUnavailable:
                 raise
             except SchemaError as error:
@@ -101,7 +117,7 @@ class SchemaCodec:
                     raise
                 decoded = [error] * len(payloads)
             results.update(zip(payloads, decoded, strict=True))
-        return [results.get(index) for index in range(len(items))]
+        return list(map(results.get, range(len(items))))
 
     def _load_source(self, schema_id: SchemaId) -> SchemaSource:
         source = run_blocking(self.client.resolve_id(schema_id))

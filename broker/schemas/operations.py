@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from odradek._extras import require_extras
-from odradek._json import parse_json_texts, serialize_json
+from odradek._json import COMPACT, parse_json_texts, serialize_json
 from odradek.broker.schemas.formats.model import (
     AVRO,
     JSON,
@@ -79,12 +79,13 @@ def find_incompatibilities(reader: SchemaSource, writer: SchemaSource) -> list[s
 def decode(source: SchemaSource, payloads: Sequence[bytes]) -> list[bytes | InvalidValue]:
     """Convert the bytes after the schema id of each record to JSON in UTF-8, or to the reason why that fails."""
     schema = _parse(source)
+    # Only JSON payloads have numbers with their own text, which the faster encoder would round.
+    serialize = dump_json if source.schema_type == JSON else COMPACT.encode
     results: list[bytes | InvalidValue] = []
     for payload in payloads:
         try:
             value = schema.decode(payload)
-            # Only JSON payloads have numbers with their own text, which the faster `encode_json` would round.
-            results.append(dump_json(value).encode() if source.schema_type == JSON else encode_json(value))
+            results.append(serialize(value).encode(errors="backslashreplace"))
         except InvalidValue as error:
             results.append(error)
         except RecursionError:

@@ -92,13 +92,10 @@ def iter_uncompressed_records(
         InvalidBatch: A record is malformed or there are trailing bytes.
     """
     data = record_data if isinstance(record_data, bytes) else bytes(record_data)
-    append_time = header.max_timestamp if header.timestamp_type is TimestampType.LOG_APPEND_TIME else None
     position = 0
     for _ in range(header.record_count):
         view = RecordView(data, position, len(data))
-        offset = header.base_offset + view.offset_delta
-        timestamp = header.base_timestamp + view.timestamp_delta if append_time is None else append_time
-        yield _new_record(Record, (offset, timestamp, view.key(), view.value(), view.headers(omit_headers)))
+        yield _new_record(Record, view.fields(header, omit_headers))
         position = view.end
     if position != len(data):
         raise InvalidBatch(f"{len(data) - position} bytes follow the last record")

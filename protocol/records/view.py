@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, final
 
+from odradek.protocol.records.batch import LOG_APPEND_TIME_BIT, BatchHeader
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.varint import read_varint, read_varlong
 
@@ -12,6 +13,8 @@ if TYPE_CHECKING:
     from mypy_extensions import i64
 
 Headers = tuple[tuple[str, bytes | None], ...]
+RecordFields = tuple[int, int, bytes | None, bytes | None, Headers]
+"""The fields of a `Record`, in its order."""
 
 
 @final
@@ -62,6 +65,12 @@ class RecordView:
     def value(self) -> bytes | None:
         """Return a copy of the value."""
         return _copy_field(self.data, self._value_start, self._value_end)
+
+    def fields(self, header: BatchHeader, omit_headers: bool = False) -> RecordFields:
+        """Decode the whole record, given the header of its batch. See `headers` for `omit_headers` and the errors."""
+        has_append_time = header.attributes & LOG_APPEND_TIME_BIT
+        timestamp = header.max_timestamp if has_append_time else header.base_timestamp + self.timestamp_delta
+        return header.base_offset + self.offset_delta, timestamp, self.key(), self.value(), self.headers(omit_headers)
 
     def encoded_headers(self) -> bytes:
         """Return a copy of the header section, without validating it."""

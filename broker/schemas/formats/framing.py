@@ -33,9 +33,11 @@ class Encoded(NamedTuple):
 
 def find_schema(field: str, data: bytes | None, headers: Iterable[tuple[str, bytes | None]] = ()) -> Encoded | None:
     """Find the schema of a record's "key" or "value" as Java's deserializers do: in the last header, or in a prefix."""
-    header = dict(headers).get(SCHEMA_ID_HEADERS[field])
-    schema_id, indexes = (read_schema_id(data or b""), None) if header is None else parse_schema_header(header)
-    return None if data is None or schema_id is None else Encoded(schema_id, data, indexes)
+    header = dict(headers).get(SCHEMA_ID_HEADERS[field]) if headers else None
+    if data is None or (header is None and not data.startswith(b"\0")):
+        return None
+    schema_id, indexes = (read_schema_id(data), None) if header is None else parse_schema_header(header)
+    return None if schema_id is None else Encoded(schema_id, data, indexes)
 
 
 def add_header(schema_id: int, payload: bytes) -> bytes:

@@ -9,14 +9,18 @@ commits aborted records. A command line that Kafka's script accepts keeps Kafka'
 
 from __future__ import annotations
 
+import gc
 import signal
 import struct
 import sys
 import time
 import uuid
 from argparse import Namespace
-from collections.abc import Callable, Mapping, Sequence
-from itertools import compress, repeat
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import chain, compress, islice, repeat
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek._json import parse_json
@@ -25,7 +29,8 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.consumer import (
-    ConsumerRecord,
+    CompletedFetch,
+    ConsumerBatch,
     ManualAssignment,
     MembershipManager,
     PartitionSource,
@@ -36,9 +41,9 @@ from odradek.broker.client.consumer import (
 )
 from odradek.broker.client.errors import ClientError
 from odradek.broker.client.offsets import list_offsets
-from odradek.broker.client.record_json import TIMESTAMP_TYPE_NAMES, format_json
+from odradek.broker.client.record_json import DATA_FIELDS, TIMESTAMP_TYPE_NAMES, format_json
 from odradek.broker.client.requests import READ_COMMITTED, READ_UNCOMMITTED
-from odradek.broker.schemas.formats.framing import find_schema
+from odradek.broker.schemas.formats.framing import Encoded, find_schema
 from odradek.broker.tools.cli.client_options import (
     add_connection_options,
     as_option_type,
@@ -58,8 +63,10 @@ from odradek.protocol.records.schema_id import guess_schema_id
 
 if TYPE_CHECKING:
     from odradek.broker.schemas.blocking import SchemaCodec
+    from odradek.broker.schemas.formats.model import SchemaError
 
 Deserializer = Callable[[bytes], bytes]
+Formatter = Callable[[ConsumerBatch], bytes]
 
 NOT_PRESENT = b"NOT_PRESENT"
 """Printed for an unknown leader epoch. Also printed for the delivery count, which only share groups have."""
@@ -77,6 +84,7 @@ DEFAULT_FORMATTER = "DefaultMessageFormatter"
 NO_OP_FORMATTER = "NoOpMessageFormatter"
 
 POLL_TIMEOUT_S = 0.5
+GC_THRESHOLD = 200_000
 
 
 class DeserializationError(Exception):
@@ -144,8 +152,8 @@ class DefaultMessageFormatter:
     def __init__(self, properties: Mapping[str, str]) -> None:
 
         print_flags = {name: properties.get(f"print.{name}") for name in PRINTABLE_FIELDS}
-        self._field_formatters = [
-            getattr(self, f"_format_{name}")
+        self._fields = [
+            name
             for name in PRINTABLE_FIELDS
             if (name == "value" if print_flags[name] is None else str(print_flags[name]).strip().lower() == "true")
         ]
@@ -153,64 +161,63 @@ class DefaultMessageFormatter:
         self._field_separator, self._line_separator = literals["key.separator"], literals["line.separator"]
         self._header_separator, self._null_literal = literals["headers.separator"], literals["null.literal"]
         self.raw_fields = [
-            name
-            for name in ("key", "value")
-            if getattr(self, f"_format_{name}") in self._field_formatters and f"{name}.deserializer" not in properties
+            name for name in DATA_FIELDS if name in self._fields and f"{name}.deserializer" not in properties
         ]
         """The fields that are printed without a deserializer."""
         self._deserializers = {
             name: get_deserializer(properties[name]) for name in DESERIALIZER_PROPERTIES if name in properties
         }
 
-    def __call__(self, message: ConsumerRecord) -> bytes:
-        """Return the output line for a record, or raise DeserializationError."""
-        return (
-            self._field_separator.join(format_field(message) for format_field in self._field_formatters)
-            + self._line_separator
-            if self._field_formatters
-            else b""
-        )
+    def __call__(self, batch: ConsumerBatch, **decoded: list[bytes | None]) -> bytes:
+        """Return the output lines for the records, or raise DeserializationError.
 
-    def _format_timestamp(self, message: ConsumerRecord) -> bytes:
-        if message.record.timestamp == NO_TIMESTAMP:
-            return b"NO_TIMESTAMP"
-        return f"{TIMESTAMP_TYPE_NAMES[message.timestamp_type]}:{message.record.timestamp}".encode()
+        Args:
+            **decoded: Replaces the `key` or the `value` of each record.
+        """
+        if not (self._fields and batch.views):
+            return b""
+        columns = [
+            self._deserialize(f"{name}.deserializer", decoded.get(name) or batch.list_data(name))
+            if name in DATA_FIELDS
+            else getattr(self, f"_format_{name}")(batch)
+            for name in self._fields
+        ]
+        lines = columns[0] if len(columns) == 1 else map(self._field_separator.join, zip(*columns, strict=True))
+        return self._line_separator.join([*lines, b""])
 
-    def _format_partition(self, message: ConsumerRecord) -> bytes:
-        return b"Partition:%d" % message.partition.partition
+    def _format_timestamp(self, batch: ConsumerBatch) -> list[bytes]:
+        template = f"{TIMESTAMP_TYPE_NAMES[batch.batch_headers[0].timestamp_type]}:%d".encode()
+        return [b"NO_TIMESTAMP" if ms == NO_TIMESTAMP else template % ms for _, ms, _, _, _ in batch.list_fields()]
 
-    def _format_offset(self, message: ConsumerRecord) -> bytes:
-        return b"Offset:%d" % message.record.offset
+    def _format_partition(self, batch: ConsumerBatch) -> list[bytes]:
+        return [b"Partition:%d" % batch.partition.partition] * len(batch.views)
 
-    def _format_delivery(self, message: ConsumerRecord) -> bytes:
-        return b"Delivery:" + NOT_PRESENT
+    def _format_offset(self, batch: ConsumerBatch) -> list[bytes]:
+        return [b"Offset:%d" % batch.get_offset(index) for index in range(len(batch.views))]
 
-    def _format_epoch(self, message: ConsumerRecord) -> bytes:
-        epoch = message.leader_epoch
-        return b"Epoch:" + (NOT_PRESENT if epoch < 0 else b"%d" % epoch)
+    def _format_delivery(self, batch: ConsumerBatch) -> list[bytes]:
+        return [b"Delivery:" + NOT_PRESENT] * len(batch.views)
 
-    def _format_headers(self, message: ConsumerRecord) -> bytes:
-        headers = message.record.headers
-        if not headers:
-            return b"NO_HEADERS"
-        return self._header_separator.join(
-            name.encode(errors="surrogateescape") + b":" + self._deserialize("headers.deserializer", value)
-            for name, value in headers
-        )
+    def _format_epoch(self, batch: ConsumerBatch) -> list[bytes]:
+        epoch = batch.batch_headers[0].partition_leader_epoch
+        return [b"Epoch:" + (NOT_PRESENT if epoch < 0 else b"%d" % epoch)] * len(batch.views)
 
-    def _format_key(self, message: ConsumerRecord) -> bytes:
-        return self._deserialize("key.deserializer", message.record.key)
+    def _format_headers(self, batch: ConsumerBatch) -> list[bytes]:
+        header_lists = batch.list_headers()
+        pairs = list(chain.from_iterable(header_lists))
+        names = [name.encode(errors="surrogateescape") for name, _ in pairs]
+        values = self._deserialize("headers.deserializer", [value for _, value in pairs])
+        texts = map(b":".join, zip(names, values, strict=True))
+        return [
+            self._header_separator.join(islice(texts, len(each))) if each else b"NO_HEADERS" for each in header_lists
+        ]
 
-    def _format_value(self, message: ConsumerRecord) -> bytes:
-        return self._deserialize("value.deserializer", message.record.value)
-
-    def _deserialize(self, deserializer_property: str, data: bytes | None) -> bytes:
-        if data is None:
-            return self._null_literal
-        return self._deserializers.get(deserializer_property, _identity)(data)
+    def _deserialize(self, deserializer_property: str, items: list[bytes | None]) -> list[bytes]:
+        deserialize, null = self._deserializers.get(deserializer_property), self._null_literal
+        return [null if data is None else deserialize(data) if deserialize else data for data in items]
 
 
-def format_no_op(message: ConsumerRecord) -> bytes:
+def format_no_op(batch: ConsumerBatch) -> bytes:
     """Return no output, like Kafka's NoOpMessageFormatter."""
     return b""
 
@@ -225,40 +232,82 @@ def get_deserializer(class_name: str) -> Deserializer:
     return deserializer
 
 
-class SchemaMessageFormatter:
-    """Decodes the keys and values of one poll together, and passes them to another formatter as JSON.
+class DecodedField(NamedTuple):
+    """For each record of a batch, the result of `find_schema` and of `SchemaCodec.decode` for its key or its value."""
+
+    items: list[Encoded | None]
+    results: list[bytes | SchemaError | None]
+
+
+class DecodedBatch(NamedTuple):
+    """Records with their decoded "key" and "value". A field that was not decoded is missing."""
+
+    batch: ConsumerBatch
+    fields: dict[str, DecodedField]
+
+    def select(self, select_from: Callable[[list[Any]], list[Any]]) -> DecodedBatch:
+        """Return some of the records, given a function that selects them from a list."""
+        fields = {
+            name: DecodedField(select_from(field.items), select_from(field.results))
+            for name, field in self.fields.items()
+        }
+        return DecodedBatch(self.batch.select(select_from), fields)
+
+
+def decode_batches(batches: Sequence[DecodedBatch], fields: Sequence[str], codec: SchemaCodec) -> None:
+    """Decode fields of all batches together, because each schema costs an exchange with the schema process.
 
     Raises:
         SchemaError: See `SchemaCodec.decode`.
     """
+    columns = [(each, field) for each in batches for field in fields]
+    items = [
+        list(map(find_schema, repeat(field), each.batch.list_data(field), each.batch.list_headers()))
+        for each, field in columns
+    ]
+    results = iter(codec.decode(list(chain.from_iterable(items))))
+    for (each, field), column in zip(columns, items, strict=True):
+        each.fields[field] = DecodedField(column, list(islice(results, len(column))))
 
-    def __init__(
-        self, formatter: Callable[[ConsumerRecord], bytes], codec: SchemaCodec, messages: Sequence[ConsumerRecord]
-    ) -> None:
-        self._formatter = formatter
-        self._fields = formatter.raw_fields if isinstance(formatter, DefaultMessageFormatter) else ["key", "value"]
-        records = [message.record for message in messages]
-        items = [find_schema(field, getattr(each, field), each.headers) for each in records for field in self._fields]
-        self._results = dict(zip(items, codec.decode(items), strict=True))
 
-    def __call__(self, message: ConsumerRecord) -> bytes:
-        """Return the output line for one of the records. An undecodable field is left as it is."""
-        record = message.record
-        decoded: dict[str, Any] = {}
-        details: dict[str, object] = {}
-        for field in self._fields:
-            item = find_schema(field, getattr(record, field), record.headers)
-            if item is None:
-                continue
-            if isinstance(result := self._results[item], bytes):
-                decoded[field], details[f"{field}SchemaId"] = result, item.schema_id
-            elif result is not None:
-                reason = details[f"{field}Error"] = format_reason(result)
-                location = f"{message.partition} at offset {record.offset}"
-                print(f"odradek: cannot decode the {field} in {location}: {reason}", file=sys.stderr)
-        if self._formatter is format_json:
-            return format_json(message, **{field: parse_json(text) for field, text in decoded.items()}, **details)
-        return self._formatter(message._replace(record=record._replace(**decoded)))
+def format_decoded(formatter: Formatter, decoded: DecodedBatch) -> bytes:
+    """Format records with their decoded fields as JSON. An undecodable field is left as it is."""
+    batch = decoded.batch
+    fields = {name: decoded.fields[name] for name in _list_printed_fields(formatter) if name in decoded.fields}
+    if fields and formatter is format_json:
+        overrides: list[dict[str, object]] = [{} for _ in batch.views]
+        for name, field in fields.items():
+            for members, item, result in zip(overrides, *field, strict=True):
+                if item and isinstance(result, bytes):
+                    members[name], members[f"{name}SchemaId"] = parse_json(result), item.schema_id
+                elif result is not None:
+                    members[f"{name}Error"] = format_reason(result)
+        return format_json(batch, overrides)
+    if not isinstance(formatter, DefaultMessageFormatter):
+        return formatter(batch)
+    columns: dict[str, list[bytes | None]] = {}
+    for name, field in fields.items():
+        pairs = zip(field.results, batch.list_data(name), strict=True)
+        columns[name] = [result if isinstance(result, bytes) else stored for result, stored in pairs]
+    return formatter(batch, **columns)
+
+
+def _list_printed_fields(formatter: Formatter) -> Sequence[str]:
+    """Return the fields that are printed as decoded, if they have a schema."""
+    return formatter.raw_fields if isinstance(formatter, DefaultMessageFormatter) else DATA_FIELDS
+
+
+def _report_undecodable(formatter: Formatter, decoded: DecodedBatch) -> None:
+    failures = [
+        (index, name, result)
+        for name in _list_printed_fields(formatter)
+        if name in decoded.fields
+        for index, result in enumerate(decoded.fields[name].results)
+        if isinstance(result, Exception)
+    ]
+    for index, name, error in sorted(failures, key=lambda failure: failure[0]):
+        location = f"{decoded.batch.partition} at offset {decoded.batch.get_offset(index)}"
+        print(f"odradek: cannot decode the {name} in {location}: {format_reason(error)}", file=sys.stderr)
 
 
 class ConsoleConsumerConfig(NamedTuple):
@@ -268,7 +317,7 @@ class ConsoleConsumerConfig(NamedTuple):
     start_position: StartPosition
     isolation_level: int
     auto_commit: bool
-    formatter: Callable[[ConsumerRecord], bytes]
+    formatter: Formatter
     properties: Mapping[str, str]
     filter: MessageFilter | None = None
 
@@ -427,7 +476,7 @@ def _resolve_isolation_level(options: Namespace, properties: Mapping[str, str]) 
     return ISOLATION_LEVELS[name]
 
 
-def _create_formatter(options: Namespace) -> Callable[[ConsumerRecord], bytes]:
+def _create_formatter(options: Namespace) -> Formatter:
     if options.json:
         return format_json
     formatter_class = options.formatter.rpartition(".")[2]
@@ -454,6 +503,7 @@ def run(arguments: Sequence[str]) -> int:
     options, config = parse_options(arguments)
     with (
         ShutdownSignalHandler() as shutdown,
+        _defer_garbage_collection(),
         open_client(options, ClientConfig(client_id="console-consumer"), config.properties) as client,
         open_codec(options.schema_registry, config.properties) as codec,
     ):
@@ -463,6 +513,17 @@ def run(arguments: Sequence[str]) -> int:
         finally:
             print(f"Processed a total of {counter.processed_count} messages", file=sys.stderr)
         return shutdown.exit_status
+
+
+@contextmanager
+def _defer_garbage_collection() -> Iterator[None]:
+    """Keep the collector from scanning the records of each poll, which are freed without it."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(GC_THRESHOLD)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 class ShutdownSignalHandler:
@@ -510,23 +571,19 @@ def _consume(
     idle_since_s = time.monotonic()
     timeout_s = None if options.timeout_ms is None else options.timeout_ms / 1000
     may_suggest_registry = bool(options.positional_names) and not (codec or options.json)
+    precondition = config.filter.get_precondition() if config.filter and not codec else None
+    poll_timeout_s = POLL_TIMEOUT_S if timeout_s is None else min(POLL_TIMEOUT_S, timeout_s)
     try:
         while not (shutdown.exit_status or consumer.is_finished()) and (
             options.max_messages is None or counter.processed_count < options.max_messages
         ):
-            records = consumer.poll(POLL_TIMEOUT_S if timeout_s is None else min(POLL_TIMEOUT_S, timeout_s))
-            if records:
-                if may_suggest_registry and guess_schema_id(records[0].record.value or b""):
+            if results := consumer.poll(poll_timeout_s, None if may_suggest_registry else precondition):
+                if may_suggest_registry and guess_schema_id(results[0].batches[0].views[0].value() or b""):
                     print("odradek: these values seem to have a schema; add --schema-registry URL", file=sys.stderr)
                 may_suggest_registry = False
                 remaining = None if options.max_messages is None else options.max_messages - counter.processed_count
-                matches = config.filter.match(records, codec) if config.filter else repeat(True)
-                selected = list(compress(records, matches))[:remaining]
-                formatter = SchemaMessageFormatter(config.formatter, codec, selected) if codec else config.formatter
-                _write_records(selected, formatter, options.skip_message_on_error, consumer, counter)
-                if config.filter and len(selected) != remaining:  # also commit the records after the last match
-                    for message in records:
-                        consumer.mark_processed(message)
+                _process(results, config, codec, remaining, options.skip_message_on_error, consumer, counter)
+                del results  # frees the records before the next ones are decoded
                 idle_since_s = time.monotonic()
             elif timeout_s is not None and time.monotonic() - idle_since_s >= timeout_s:
                 return
@@ -536,33 +593,72 @@ def _consume(
         consumer.close()
 
 
-def _write_records(
-    records: Sequence[ConsumerRecord],
-    formatter: Callable[[ConsumerRecord], bytes],
+def _process(
+    results: Sequence[CompletedFetch],
+    config: ConsoleConsumerConfig,
+    codec: SchemaCodec | None,
+    max_count: int | None,
     skip_errors: bool,
     consumer: SimpleConsumer,
     counter: MessageCounter,
 ) -> None:
-    """Write records, and mark them as processed only after they were flushed to stdout."""
-    lines = bytearray()
-    processed: list[ConsumerRecord] = []
+    """Write the matching records of a poll, and mark them as processed only after they were flushed to stdout."""
+    batches = _select_records(results, config, codec, max_count)
+    processed: list[ConsumerBatch] = []
     failure: CommandError | None = None
-    for message in records:
+    pending = [each for each in reversed(batches) if each.batch.views]
+    while pending and failure is None:
+        each = pending.pop()
         try:
-            lines += formatter(message)
+            write_stdout_bytes(format_decoded(config.formatter, each))
         except DeserializationError as error:
-            reason = f"cannot deserialize record in {message.partition} at offset {message.record.offset}: {error}"
+            if (count := len(each.batch.views)) > 1:  # find out which records fail
+                pending += [each.select(itemgetter(slice(i, i + 1))) for i in reversed(range(count))]
+                continue
+            location = f"{each.batch.partition} at offset {each.batch.get_offset(0)}"
+            reason = f"cannot deserialize record in {location}: {error}"
             if not skip_errors:
                 failure = CommandError(reason)
                 break
             print(f"odradek: {reason}", file=sys.stderr)
-        processed.append(message)
-    write_stdout_bytes(lines)
-    for message in processed:
-        consumer.mark_processed(message)
-    counter.processed_count += len(processed)
+        _report_undecodable(config.formatter, each)
+        processed.append(each.batch)
+    count = sum(len(batch.views) for batch in processed)
+    counter.processed_count += count
+    last_offsets = {batch.partition: batch.get_offset(-1) for batch in processed}
+    is_complete = failure is None and count != max_count  # includes the records after the last match
+    for result in results:
+        last_offset = last_offsets.get(result.partition)
+        if is_complete or (not config.filter and last_offset == result.batches[-1].get_offset(-1)):
+            consumer.mark_processed(result.partition, result.next_offset)
+        elif last_offset is not None:
+            consumer.mark_processed(result.partition, last_offset + 1)
     if failure is not None:
         raise failure
+
+
+def _select_records(
+    results: Sequence[CompletedFetch], config: ConsoleConsumerConfig, codec: SchemaCodec | None, max_count: int | None
+) -> list[DecodedBatch]:
+    """Filter, limit and decode the records of a poll. Without a filter, only the printed fields are decoded."""
+    batches = [DecodedBatch(batch, {}) for result in results for batch in result.batches]
+    if config.filter and codec:
+        decode_batches(batches, DATA_FIELDS, codec)
+    for index, each in enumerate(batches):
+        if config.filter:
+            matches = config.filter.match(each.batch, *(field.results for field in each.fields.values()))
+            each = each.select(partial(_keep, matches))
+        if max_count is not None:
+            each = each.select(itemgetter(slice(max_count)))
+            max_count -= len(each.batch.views)
+        batches[index] = each
+    if codec and not config.filter:
+        decode_batches(batches, _list_printed_fields(config.formatter), codec)
+    return batches
+
+
+def _keep(matches: list[bool], items: list[Any]) -> list[Any]:
+    return list(compress(items, matches))
 
 
 def _create_consumer(client: ClusterClient, options: Namespace, config: ConsoleConsumerConfig) -> SimpleConsumer:
@@ -572,6 +668,7 @@ def _create_consumer(client: ClusterClient, options: Namespace, config: ConsoleC
         "stop_at_end": options.exit_at_end,
         "isolation_level": config.isolation_level,
         "auto_commit": config.auto_commit,
+        "prefetches": options.max_messages is None,
         "on_disconnect": lambda failure: print(f"odradek: {failure.message}; retrying", file=sys.stderr),
     }
     if options.exit_at_end and config.isolation_level == READ_COMMITTED:

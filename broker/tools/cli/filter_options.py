@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
+from itertools import repeat
 from typing import TYPE_CHECKING
 
-from odradek.broker.client.consumer import ConsumerRecord
-from odradek.broker.client.record_json import DATA_FIELDS
 from odradek.broker.schemas.formats.framing import find_schema
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.protocol.records.schema_id import remove_schema_id
 
 if TYPE_CHECKING:
-    from odradek.broker.client.record_filter import ContentFilter
-    from odradek.broker.schemas.blocking import SchemaCodec
+    from collections.abc import Iterable
+
+    from odradek.broker.client.consumer import ConsumerBatch, RangePredicate
+    from odradek.broker.client.record_filter import ContentFilter, Findings
 
 
 def add_filter_options(parser: CommandParser) -> None:
@@ -60,37 +60,45 @@ class MessageFilter:
         self._conditions = conditions
         self._warnings: set[str] = set()
 
-    def match(self, messages: Sequence[ConsumerRecord], codec: SchemaCodec | None) -> Iterator[bool]:
-        """Return whether each record meets all conditions, as stored or decoded."""
-        records = [message.record for message in messages]
-        items = [find_schema(field, getattr(each, field), each.headers) for each in records for field in DATA_FIELDS]
-        results = codec.decode(items) if codec else [None] * len(items)
-        decoded = [result if isinstance(result, bytes) else b"" for result in results]
-        return map(self._matches, messages, decoded[::2], decoded[1::2])
+    def get_precondition(self) -> RangePredicate | None:
+        """Return a test of encoded records that all matches pass, provided that no schema is used to decode them."""
+        needles = self._conditions.find_needles(decodes_schemas=False)
+        return None if needles is None else needles.occur_in
 
-    def _matches(self, message: ConsumerRecord, decoded_key: bytes, decoded_value: bytes) -> bool:
-        conditions, record = self._conditions, message.record
-        key, value = record.key or b"", record.value or b""
-        headers = [(name.encode(errors="surrogateescape"), data or b"") for name, data in record.headers]
-        if conditions.key and not (conditions.has_key(key) or conditions.has_key(decoded_key, is_decoded=True)):
-            return False
-        if conditions.header and not conditions.has_header(headers):
-            return False
-        if conditions.field and not (result := conditions.has_field(decoded_value or value)):
-            if result is None:
-                self._warn(message, "its value is too large for this filter")
+    def match(self, batch: ConsumerBatch, keys: Iterable[object] = (), values: Iterable[object] = ()) -> list[bool]:
+        """Return whether each record meets all conditions, as stored or decoded.
+
+        Args:
+            keys: If given, the result of `SchemaCodec.decode` for each key. Likewise for the values.
+        """
+        from odradek.broker.client.record_filter import Mismatch
+
+        def list_headers() -> list[tuple[bytes, bytes]]:
+            return [(name.encode(errors="surrogateescape"), data or b"") for name, data in record.headers()]
+
+        matches: list[bool] = []
+        find_mismatch = self._conditions.find_mismatch
+        for record, key, value in zip(batch.views, self._inspect(keys), self._inspect(values), strict=False):
+            data = record.value() or b""
+            mismatch = find_mismatch(record.key() or b"", data, list_headers, key, value)
+            matches.append(mismatch is None)
+            if mismatch is Mismatch.FIELD_LIMIT:
+                self._warn(batch, len(matches) - 1, "its value is too large for this filter")
             elif (
-                not decoded_value
-                and find_schema("value", value, record.headers)
-                and remove_schema_id(value)[:1] != b"{"
+                mismatch is Mismatch.FIELD
+                and not (value or data.startswith(b"{"))
+                and find_schema("value", data, record.headers())
+                and remove_schema_id(data)[:1] != b"{"
             ):
-                self._warn(message, "its value was not decoded; check --schema-registry")
-            return False
-        parts = (value, key, decoded_value, decoded_key)
-        return any(map(conditions.has_text, parts)) or conditions.has_text_in_headers(headers)
+                self._warn(batch, len(matches) - 1, "its value was not decoded; check --schema-registry")
+        return matches
 
-    def _warn(self, message: ConsumerRecord, reason: str) -> None:
+    def _inspect(self, results: Iterable[object]) -> Iterable[Findings | None]:
+        inspect = self._conditions.inspect_decoded
+        return [inspect(result) if isinstance(result, bytes) else None for result in results] or repeat(None)
+
+    def _warn(self, batch: ConsumerBatch, index: int, reason: str) -> None:
         if reason not in self._warnings:
             self._warnings.add(reason)
-            location = f"{message.partition} at offset {message.record.offset}"
+            location = f"{batch.partition} at offset {batch.get_offset(index)}"
             print(f"odradek: skipping the record in {location} and others like it: {reason}", file=sys.stderr)

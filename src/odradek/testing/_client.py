@@ -343,7 +343,7 @@ class HelperClient:
                     continue
             if not is_retriable(result.error_code):
                 raise_for_error(result.error_code)
-            for record in (consumed.record for consumed in result.records if consumed.record.offset < offsets.stop):
+            for record in result.before(offsets.stop).records:
                 yield Record(
                     record.value,
                     key=record.key,

@@ -8,7 +8,7 @@ from functools import partial
 
 from odradek._json import parse_json
 from odradek.broker.client.cluster import TopicPartition
-from odradek.broker.client.consumer import ConsumerRecord
+from odradek.broker.client.consumer import ConsumerBatch
 from odradek.broker.client.record_json import DATA_FIELDS, format_json
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import loop_time_s
@@ -19,7 +19,6 @@ from odradek.broker.web.console.records.query import read_all_headers
 from odradek.broker.web.console.records.scan import MAX_DECOMPRESSED_BYTES, OnRecord, RecordRow, ScanState, copy_record
 from odradek.broker.web.server import HttpError
 from odradek.protocol.records.batch import BatchHeader
-from odradek.protocol.records.record import Record
 from odradek.protocol.records.view import RecordView
 
 MAX_DOWNLOAD_RECORDS = 1000
@@ -82,10 +81,9 @@ class RecordDownload:
                 if item and (text := decoded.get(item)):
                     with suppress(ValueError, RecursionError):
                         overrides |= {field: parse_json(text), f"{field}SchemaId": item.schema_id}
-            record = Record(row.offset, row.timestamp or 0, view.key(), view.value(), read_all_headers(view))
-            partition = TopicPartition(self._page.name, row.partition)
-            message = ConsumerRecord(partition, record, batch.timestamp_type, batch.partition_leader_epoch)
-            lines.append(format_json(message, **overrides))
+            read_all_headers(view)  # rejects those that are malformed or too large
+            single = ConsumerBatch(TopicPartition(self._page.name, row.partition), [view], [batch])
+            lines.append(format_json(single, [overrides]))
             size_bytes += len(lines[-1])
             _check_size(size_bytes)
         return lines

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from odradek.broker.client.record_filter import ContentFilter
+from odradek.broker.client.record_filter import ContentFilter, Findings
 from odradek.broker.schemas import operations
 from odradek.broker.schemas.formats.framing import Encoded
 from odradek.broker.schemas.formats.model import InvalidValue, SchemaSource
@@ -24,10 +24,7 @@ class Decoded(NamedTuple):
     """The beginning of a decoded key or value and the conditions that it meets, or the reason why decoding failed."""
 
     preview: Preview | None = None
-    has_key: bool = False
-    has_text: bool = False
-    has_field: bool | None = False
-    """None if the filter needs too much work for the value."""
+    findings: Findings | None = None
     cells: tuple[str, ...] = ()
     error: str = ""
     schema_id: SchemaId | None = None
@@ -35,7 +32,7 @@ class Decoded(NamedTuple):
 
 
 NOT_DECODED = Decoded()
-ASSUMED_MATCH = Decoded(has_key=True, has_text=True, has_field=True)
+ASSUMED_MATCH = Decoded(findings=Findings(has_key=True, has_text=True, has_field=True))
 
 
 def decode_and_match(source: SchemaSource, items: Sequence[Encoded], conditions: ContentFilter) -> list[Decoded]:
@@ -48,9 +45,7 @@ def decode_and_match(source: SchemaSource, items: Sequence[Encoded], conditions:
             continue
         decoded = Decoded(
             preview=preview_content(text)._replace(size_bytes=len(item.data), schema_id=item.schema_id),
-            has_key=conditions.has_key(text, is_decoded=True),
-            has_text=conditions.has_text(text),
-            has_field=conditions.has_field(text),
+            findings=conditions.inspect_decoded(text),
             cells=preview_columns(conditions, text),
         )
         results.append(decoded)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urlencode
@@ -10,13 +9,12 @@ from urllib.parse import urlencode
 from odradek.broker.admin import parsing
 from odradek.broker.admin.errors import OperationError
 from odradek.broker.client.expressions import InvalidExpression
-from odradek.broker.client.record_filter import ContentFilter
+from odradek.broker.client.record_filter import ContentFilter, Mismatch
 from odradek.broker.web.console.pagination import BAD_REQUEST, parse_params
 from odradek.broker.web.console.records.content import is_cheap_to_parse
 from odradek.broker.web.console.records.matching import NOT_DECODED, Decoded
 from odradek.broker.web.server import HttpError
 from odradek.protocol.records.errors import InvalidBatch
-from odradek.protocol.records.varint import encode_varint
 from odradek.protocol.records.view import Headers, RecordView
 
 MAX_HEADERS = 200
@@ -120,48 +118,21 @@ class RecordFilter:
         self.is_search = query.is_search
         self.has_skipped_values = False
 
-    def list_needles(self, *, decodes_schemas: bool) -> tuple[bytes, ...]:
-        """Return byte strings of which every matching record contains one. Other batches need no decoding."""
-        content = self.content
-        names = tuple(_with_length(name) if name else b"" for name in content.header_names)
-        header = max(content.header_values, names, key=lambda readings: len(readings[0]))
-        if decodes_schemas:
-            return header
-        if content.key:
-            if content.is_whole_key:
-                return tuple(map(_with_length, content.whole_keys))
-            may_be_in_binary_key = re.fullmatch("[-0-9a-f]+", content.key)
-            return header if may_be_in_binary_key else content.keys
-        return (*content.texts, content.escape_prefix) if len(content.text) > len(header[0]) else header
-
     def matches(self, record: RecordView, key: Decoded = NOT_DECODED, value: Decoded = NOT_DECODED) -> bool:
         """Return whether a record meets each condition, as bytes or decoded. Malformed headers raise InvalidBatch."""
-        content, text = self.content, self.content.text
-        if content.key and not (key.has_key or content.has_key(record.key() or b"")):
-            return False
-        if content.header and not content.has_header(_list_searched_headers(record)):
-            return False
-        if content.field and not self._has_field(record.value() or b"", value):
-            return False
-        return (
-            not text
-            or key.has_text
-            or value.has_text
-            or content.has_text(record.value() or b"", is_cheap_to_parse)
-            or content.has_text(record.key() or b"", is_cheap_to_parse)
-            or content.has_text_in_headers(_list_searched_headers(record))
+        if not self.is_search:
+            return True
+        content = self.content
+        mismatch = content.find_mismatch(
+            record.key() or b"",
+            (record.value() or b"") if content.field or content.text else b"",
+            lambda: _list_searched_headers(record),
+            key.findings,
+            value.findings,
+            is_cheap_to_parse,
         )
-
-    def _has_field(self, data: bytes, decoded: Decoded) -> bool:
-        result = decoded.has_field
-        if not (result or decoded.preview):
-            result = self.content.has_field(data, is_inline=True) if is_cheap_to_parse(data) else None
-        self.has_skipped_values |= result is None
-        return bool(result)
-
-
-def _with_length(field: bytes) -> bytes:
-    return bytes(encode_varint(len(field))) + field
+        self.has_skipped_values |= mismatch is Mismatch.FIELD_LIMIT
+        return mismatch is None
 
 
 def read_headers(record: RecordView, max_count: int) -> list[tuple[bytes, bytes | None]] | None:

@@ -241,7 +241,8 @@ class RecordScanner:
         self._run_in_executor = run_in_executor
         self._decode_lock = decode_lock
         self._decoder = decoder
-        self._needles = record_filter.list_needles(decodes_schemas=decoder is not None)
+        self._needles = record_filter.content.find_needles(decodes_schemas=decoder is not None)
+        self._plain_needles = record_filter.content.find_needles(decodes_schemas=False)
         self._on_record = on_record
         self._now_s = current_threads.get().monotonic_s
         self._min_time_slice_s = MIN_TIME_SLICE_S if record_filter.is_search else MAX_TIME_SLICE_S
@@ -603,8 +604,12 @@ class RecordScanner:
                 break
             if self._decoder is not None and offset >= remaining.start and not header.is_control:
                 key, value = (ASSUMED_MATCH if item else NOT_DECODED for item in find_schemas(record))
-            if offset >= remaining.start and self._filter.matches(record, key, value):
-                has_schema = key is ASSUMED_MATCH or value is ASSUMED_MATCH
+            has_schema = key is ASSUMED_MATCH or value is ASSUMED_MATCH
+            if (
+                offset >= remaining.start
+                and (has_schema or self._may_match(record))
+                and self._filter.matches(record, key, value)
+            ):
                 needs_decoding |= has_schema
                 min_weight = POSSIBLE_MATCH_WEIGHT if has_schema and self._filter.is_search else self._match_weight
                 found.append(record)
@@ -635,10 +640,14 @@ class RecordScanner:
     async def _contains_needle(self, data: bytes, start: int, end: int) -> bool:
         for position in range(start, end, FIND_CHUNK_BYTES):
             await self._maybe_yield()
-            for needle in self._needles:
-                if data.find(needle, position, min(position + FIND_CHUNK_BYTES + len(needle), end)) >= 0:
-                    return True
+            if self._needles is None or self._needles.occur_in(data, position, min(position + FIND_CHUNK_BYTES, end)):
+                return True
         return False
+
+    def _may_match(self, record: RecordView) -> bool:
+        """Return False if a record without a schema cannot match. A large one is not searched twice."""
+        needles = self._plain_needles if record.body_size <= FIND_CHUNK_BYTES else None
+        return needles is None or needles.occur_in(record.data, record.start, record.end)
 
     def _build_row(
         self, partition: int, batch: FetchedBatch, record: RecordView, decoded_key: Decoded, decoded_value: Decoded

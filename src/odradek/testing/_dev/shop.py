@@ -100,10 +100,11 @@ class Shop:
         positions = {tp: committed[tp].offset if tp in committed else 0 for tp in partitions}
         positions = {tp: offset for tp, offset in positions.items() if self._failed_offsets.get(tp) != offset}
         payments, commits = [], {}
-        for tp, records, _, error_code in fetch(self._client, positions, max_wait_ms=0):
-            if error_code == ErrorCode.OFFSET_OUT_OF_RANGE:
+        for result in fetch(self._client, positions, max_wait_ms=0):
+            tp = result.partition
+            if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE:
                 commits.update(require_offsets(list_offsets(self._client, [tp], EARLIEST)))
-            for order in (consumed.record for consumed in records):
+            for order in result.records:
                 if (payment := _charge(order.value, now_ms)) is None:
                     if self._logged_offsets.get(tp) != order.offset:
                         message = f"invalid amount or id in {tp.topic}, partition {tp.partition}, offset {order.offset}"
@@ -128,10 +129,11 @@ class Shop:
 
     def _ship(self, now_ms: int) -> None:
         shipments = []
-        for payment in self._shipping.poll(0):
-            shipment = {"carrier": self._random.choice(("post", "courier")), "days": self._random.randint(1, 5)}
-            shipments.append(Record(json.dumps(shipment), key=payment.record.key))
-            self._shipping.mark_processed(payment)
+        for result in self._shipping.poll(0):
+            for payment in result.records:
+                shipment = {"carrier": self._random.choice(("post", "courier")), "days": self._random.randint(1, 5)}
+                shipments.append(Record(json.dumps(shipment), key=payment.key))
+            self._shipping.mark_processed(result.partition, result.next_offset)
         self._helper.produce("shipments", shipments, now_ms)
         self._shipping.commit()
 

@@ -8,20 +8,22 @@ import struct
 import pytest
 
 from odradek.broker.client.cluster import TopicPartition
-from odradek.broker.client.consumer import ConsumerRecord
+from odradek.broker.client.consumer import ConsumerBatch
 from odradek.broker.tools.cli.consume import DefaultMessageFormatter, DeserializationError, format_json
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.protocol.records.batch import TimestampType
-from odradek.protocol.records.record import Record
+from odradek.protocol.records.batch import HEADER_SIZE, parse_header
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.view import Headers, RecordView
 
 HEADERS = (("a", b"1"), ("b", None))
 PARTITION = TopicPartition("topic", 3)
 
 
 def make_record(
-    key: bytes | None = b"k", value: bytes | None = b"v", headers: tuple[tuple[str, bytes | None], ...] = HEADERS
-) -> ConsumerRecord:
-    return ConsumerRecord(PARTITION, Record(7, 1000, key, value, headers), TimestampType.CREATE_TIME, 4)
+    key: bytes | None = b"k", value: bytes | None = b"v", headers: Headers = HEADERS, timestamp: int = 1000
+) -> ConsumerBatch:
+    data = bytes(build_batch([(key, value, headers)], base_offset=7, timestamp=timestamp, leader_epoch=4))
+    return ConsumerBatch(PARTITION, [RecordView(data, HEADER_SIZE, len(data))], [parse_header(data)])
 
 
 def print_all_properties(**overrides: str) -> dict[str, str]:
@@ -54,7 +56,7 @@ def test_value_can_be_omitted():
 
 
 def test_missing_headers_and_timestamp_print_placeholders():
-    bare = ConsumerRecord(PARTITION, Record(0, -1, None, b"v"), TimestampType.CREATE_TIME, 4)
+    bare = make_record(headers=(), timestamp=-1)
     line = DefaultMessageFormatter({"print.headers": "true", "print.timestamp": "true"})(bare)
     assert line == b"NO_TIMESTAMP\tNO_HEADERS\tv\n"
 
