@@ -26,12 +26,41 @@ CredentialKey = tuple[str, int]
 """A user name and the wire protocol code of a SCRAM mechanism."""
 
 
+class AclTable(dict[bytes, Acl]):
+    """ACLs by id, with an index of the ids by ACL. It must be modified only with `add` and `remove`."""
+
+    def __init__(self, acls: Mapping[bytes, Acl]) -> None:
+        super().__init__()
+        self._ids: dict[Acl, tuple[bytes, ...]] = {}  # a mirror can store an equal ACL under another id
+        if isinstance(acls, AclTable):  # copying a dict does not hash its keys again
+            self.update(acls)
+            self._ids = acls._ids.copy()  # noqa: SLF001
+        else:
+            for acl_id, acl in acls.items():
+                self.add(acl_id, acl)
+
+    def add(self, acl_id: bytes, acl: Acl) -> None:
+        """Add an ACL, replacing any other with the same id."""
+        self.remove(acl_id)
+        self[acl_id] = acl
+        self._ids[acl] = (*self.find_ids(acl), acl_id)
+
+    def remove(self, acl_id: bytes) -> None:
+        """Remove an ACL if it exists."""
+        if (acl := self.pop(acl_id, None)) is not None and len(ids := self._ids.pop(acl)) > 1:
+            self._ids[acl] = tuple(other for other in ids if other != acl_id)
+
+    def find_ids(self, acl: Acl) -> tuple[bytes, ...]:
+        """Return the ids under which an ACL is stored."""
+        return self._ids.get(acl, ())
+
+
 class AccessImage(NamedTuple):
     """The quotas, credentials and ACLs at one metadata log offset."""
 
     quotas: Mapping[QuotaEntity, Mapping[str, float]] = {}
     credentials: Mapping[CredentialKey, ScramCredential] = {}
-    acls: Mapping[bytes, Acl] = {}
+    acls: AclTable = AclTable({})
 
 
 def quota_entity(parts: Mapping[str, str | None]) -> QuotaEntity:
@@ -53,7 +82,7 @@ class AccessImageBuilder:
         self._base = base
         self._changed_quotas: dict[QuotaEntity, dict[str, float]] = {}
         self._credentials: dict[CredentialKey, ScramCredential] | None = None
-        self._acls: dict[bytes, Acl] | None = None
+        self._acls: AclTable | None = None
         self.changed_acl_ids: dict[bytes, None] = {}  # an ordered set
 
     def replay(self, record: object) -> bool:
@@ -69,7 +98,7 @@ class AccessImageBuilder:
                 self._mutable_credentials().pop((record.name, record.mechanism), None)
             case AccessControlEntryRecord():
                 self.changed_acl_ids[record.id] = None
-                self._mutable_acls()[record.id] = Acl(
+                acl = Acl(
                     record.resource_type,
                     record.resource_name,
                     record.pattern_type,
@@ -78,9 +107,10 @@ class AccessImageBuilder:
                     record.operation,
                     record.permission_type,
                 )
+                self._mutable_acls().add(record.id, acl)
             case RemoveAccessControlEntryRecord():
                 self.changed_acl_ids[record.id] = None
-                self._mutable_acls().pop(record.id, None)
+                self._mutable_acls().remove(record.id)
             case _:
                 return False
         return True
@@ -115,9 +145,9 @@ class AccessImageBuilder:
             self._credentials = dict(self._base.credentials)
         return self._credentials
 
-    def _mutable_acls(self) -> dict[bytes, Acl]:
+    def _mutable_acls(self) -> AclTable:
         if self._acls is None:
-            self._acls = dict(self._base.acls)
+            self._acls = AclTable(self._base.acls)
         return self._acls
 
 

@@ -134,13 +134,12 @@ def _plan(mirror_name: str, acls: Sequence[Acl], stale: Container[Acl], image: M
     topics = dict.fromkeys(acl.resource_name for acl in acls if acl.resource_type == ResourceType.TOPIC)
     if not all(_is_copying(image, mirror_name, name) for name in topics):
         return ControllerResult([], False)
-    existing = set(image.access.acls.values())
     records: list[object] = []
     for acl in acls:
         acl_id = _derive_id(mirror_name, acl)
         if acl in stale and acl_id in image.access.acls:
             records.append(RemoveAccessControlEntryRecord(id=acl_id))
-        elif acl not in stale and acl not in existing:
+        elif acl not in stale and not image.access.acls.find_ids(acl):
             records.append(acl_record(acl_id, acl))
     return ControllerResult(records, True)
 

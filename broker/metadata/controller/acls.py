@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from odradek.broker.metadata.access import acl_record
+from odradek.broker.metadata.access import AclTable, acl_record
 from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
 from odradek.broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation, UnsupportedVersion
 from odradek.broker.metadata.features import CIDR_ACLS_LEVEL, METADATA_VERSION, METADATA_VERSION_NAMES
@@ -60,7 +60,7 @@ def plan_create_acls(
     Raises:
         PolicyViolation: The request needs too many records.
     """
-    existing = set(image.access.acls.values())
+    created: set[Acl] = set()
     records: list[object] = []
     results: list[MetadataError | None] = []
     for acl in acls:
@@ -69,8 +69,8 @@ def plan_create_acls(
         except MetadataError as error:
             results.append(error.detached())
             continue
-        if acl not in existing:
-            existing.add(acl)
+        if acl not in created and not image.access.acls.find_ids(acl):
+            created.add(acl)
             records.append(acl_record(new_id(), acl))
         results.append(None)
     if len(records) > MAX_RECORDS_PER_OPERATION:
@@ -98,7 +98,7 @@ def plan_delete_acls(image: MetadataImage, filters: Sequence[AclFilter]) -> Cont
         except MetadataError as error:
             results.append(AclDeleteResult(error=error.detached()))
             continue
-        matched = [(acl_id, acl) for acl_id, acl in image.access.acls.items() if matches(acl_filter, acl)]
+        matched = _find_matches(image.access.acls, acl_filter)
         match_count += len(matched)
         if match_count > MAX_FILTER_MATCHES:
             raise PolicyViolation(f"The filters have more than {MAX_FILTER_MATCHES} matches.")
@@ -107,6 +107,17 @@ def plan_delete_acls(image: MetadataImage, filters: Sequence[AclFilter]) -> Cont
     if len(ids_to_delete) > MAX_RECORDS_PER_OPERATION:
         raise PolicyViolation(f"Cannot remove more than {MAX_RECORDS_PER_OPERATION} acls in a single delete operation.")
     return ControllerResult([RemoveAccessControlEntryRecord(id=acl_id) for acl_id in ids_to_delete], results)
+
+
+def _find_matches(acls: AclTable, acl_filter: AclFilter) -> list[tuple[bytes, Acl]]:
+    """Return the matching ACLs with their ids. A filter that spells out one ACL needs no scan."""
+    if (
+        None in acl_filter
+        or ANY in (acl_filter.resource_type, acl_filter.operation, acl_filter.permission_type)
+        or acl_filter.pattern_type in (PatternType.ANY, PatternType.MATCH)
+    ):
+        return [(acl_id, acl) for acl_id, acl in acls.items() if matches(acl_filter, acl)]
+    return [(acl_id, acls[acl_id]) for acl_id in acls.find_ids(Acl._make(acl_filter))]
 
 
 def _check_filter(acl_filter: AclFilter) -> None:

@@ -9,7 +9,7 @@ from types import NoneType
 
 import pytest
 
-from odradek.broker.metadata.access import AccessImage
+from odradek.broker.metadata.access import AccessImage, AccessImageBuilder, AclTable
 from odradek.broker.metadata.controller import acls
 from odradek.broker.metadata.controller.acls import matches, plan_create_acls, plan_delete_acls
 from odradek.broker.metadata.errors import InvalidRequest, PolicyViolation, UnsupportedVersion
@@ -31,7 +31,8 @@ def new_id() -> Callable[[], bytes]:
 
 
 def make_image(*rules: Acl) -> MetadataImage:
-    return replace(EMPTY, access=AccessImage(acls={bytes([index]) * 16: acl for index, acl in enumerate(rules, 1)}))
+    table = AclTable({bytes([index]) * 16: acl for index, acl in enumerate(rules, 1)})
+    return replace(EMPTY, access=AccessImage(acls=table))
 
 
 @pytest.mark.parametrize(
@@ -157,3 +158,33 @@ def test_cost_of_deletion_filters_is_bounded(limit: str, monkeypatch: pytest.Mon
     assert len(plan_delete_acls(image, [MATCH_ALL] * 3).records) == 2
     with pytest.raises(PolicyViolation):
         plan_delete_acls(image, [MATCH_ALL] * 4)
+
+
+def test_changing_one_acl_neither_hashes_nor_compares_the_others(new_id: Callable[[], bytes]) -> None:
+    visits = []
+
+    class Name(str):
+        def __hash__(self) -> int:
+            visits.append(self)
+            return super().__hash__()
+
+        def __eq__(self, other: object) -> bool:
+            visits.append(self)
+            return super().__eq__(other)
+
+    image = make_image(ACL, *(ACL._replace(resource_name=Name(number)) for number in range(100)))
+    visits.clear()
+    builder = AccessImageBuilder(image.access)
+    created = plan_create_acls(image, [ACL, ACL._replace(host="h")], new_id).records
+    for record in *created, *plan_delete_acls(image, [AclFilter(*ACL)]).records:
+        builder.replay(record)
+    changed = builder.build().acls
+    assert len(created) == 1 and not changed.find_ids(ACL) and changed.find_ids(ACL._replace(host="h"))
+    assert image.access.acls.find_ids(ACL) and not visits
+
+
+def test_exact_filter_deletes_every_copy_of_an_acl() -> None:
+    image = make_image(ACL, ACL._replace(host="h"), ACL, ACL)
+    first, _, *others = image.access.acls
+    image.access.acls.remove(first)
+    assert [record.id for record in plan_delete_acls(image, [AclFilter(*ACL)]).records] == others
