@@ -342,6 +342,25 @@ class ClusterClient:
         )
         coordinator = _extract_coordinator(response)
         raise_for_error(coordinator.error_code, coordinator.error_message)
+        return self._add_coordinator(key_type, key, coordinator)
+
+    def group_by_coordinator(self, key_type: int, keys: Sequence[str]) -> dict[int, list[str]]:
+        """Return keys by the broker id of their coordinator, using at most one request and no retries.
+
+        A key is omitted if its lookup fails, or if the broker cannot look up several keys (KIP-699).
+        """
+        if unknown := [key for key in keys if (key_type, key) not in self._coordinators]:
+            request = REQUESTS[ApiKey.FIND_COORDINATOR](key=unknown[0], key_type=key_type, coordinator_keys=unknown)
+            for coordinator in self.request(request).coordinators:
+                if not coordinator.error_code:
+                    self._add_coordinator(key_type, coordinator.key, coordinator)
+        keys_by_broker: dict[int, list[str]] = {}
+        for key in keys:
+            if (node_id := self._coordinators.get((key_type, key))) is not None:
+                keys_by_broker.setdefault(node_id, []).append(key)
+        return keys_by_broker
+
+    def _add_coordinator(self, key_type: int, key: str, coordinator: Any) -> int:
         self._brokers[coordinator.node_id] = BrokerNode(coordinator.node_id, coordinator.host, coordinator.port, None)
         self._coordinators[key_type, key] = coordinator.node_id
         node_id: int = coordinator.node_id

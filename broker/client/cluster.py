@@ -59,6 +59,7 @@ class ClusterMetadata:
             for broker in response.brokers
         }
         self.topics: dict[str, MetadataResponseTopic] = {topic.name: topic for topic in response.topics if topic.name}
+        self._partitions: dict[str, dict[int, MetadataResponsePartition]] = {}  # of the topics that were looked up
 
     def authorization_error(self, topic: str) -> ResponseError | None:
         """Return the error to report if the client may not describe a topic, or None.
@@ -76,9 +77,9 @@ class ClusterMetadata:
         topic = self.topics.get(partition.topic)
         if topic is None:
             return None
-        return next(
-            (metadata for metadata in topic.partitions if metadata.partition_index == partition.partition), None
-        )
+        if partition.topic not in self._partitions:
+            self._partitions[partition.topic] = {metadata.partition_index: metadata for metadata in topic.partitions}
+        return self._partitions[partition.topic].get(partition.partition)
 
     def leader(self, partition: TopicPartition) -> int:
         """Return the broker id of a partition's leader, or NO_LEADER.

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import BrokerNode, TopicPartition
@@ -32,11 +34,15 @@ from odradek.protocol.messages.list_groups import ListGroupsRequest
 from odradek.protocol.stored.consumer_protocol import ConsumerProtocolAssignment
 from odradek.protocol.stored.framing import decode_versioned
 
+T = TypeVar("T")
+CommittedOffsets = dict[TopicPartition, OffsetAndMetadata]
+
 CONSUMER_PROTOCOL_TYPES = ("consumer", "")
 """A simple consumer group, which only commits offsets, has an empty protocol type."""
 CLASSIC_GROUP_TYPE = "Classic"
 CONSUMER_MEMBER_TYPE = 1
 """Member type for the consumer protocol. Classic members have type 0."""
+_TRY_CLASSIC_ERRORS = (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.UNSUPPORTED_VERSION)
 
 
 class ConsumerGroupListing(NamedTuple):
@@ -127,13 +133,13 @@ def describe_group(client: ClusterClient, group_id: str) -> ConsumerGroupDescrip
     except UnsupportedApiError:
         pass  # an older broker has classic groups only
     except ResponseError as error:
-        if error.code not in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.UNSUPPORTED_VERSION):
+        if error.code not in _TRY_CLASSIC_ERRORS:
             raise
     group = request_group(client, group_id, DescribeGroupsRequest(groups=[group_id]))
     return _parse_classic_group(group, find_coordinator_node(client, group_id))
 
 
-def fetch_committed_offsets(client: ClusterClient, group_id: str) -> dict[TopicPartition, OffsetAndMetadata]:
+def fetch_committed_offsets(client: ClusterClient, group_id: str) -> CommittedOffsets:
     """Return a group's committed offsets, sorted by partition.
 
     Raises:
@@ -149,6 +155,43 @@ def fetch_committed_offsets(client: ClusterClient, group_id: str) -> dict[TopicP
     group = get_group_result(response)
     raise_for_error(group.error_code)
     return parse_committed_offsets(group)
+
+
+def try_describe_groups(client: ClusterClient, group_ids: Sequence[str]) -> dict[str, ConsumerGroupDescription]:
+    """Describe many groups with a few requests. A group that fails is omitted, and is left to `describe_group`."""
+    descriptions: dict[str, ConsumerGroupDescription] = {}
+    with suppress(ClientError):
+        brokers = client.fetch_metadata([]).brokers
+        for node_id, ids in client.group_by_coordinator(GROUP_KEY_TYPE, group_ids).items():
+            if (coordinator := brokers.get(node_id)) is None:
+                continue
+            with suppress(UnsupportedApiError):
+                groups = client.request(ConsumerGroupDescribeRequest(group_ids=ids), broker=node_id).groups
+                descriptions |= _parse_successful(groups, partial(_parse_consumer_group, coordinator=coordinator))
+                ids = [group.group_id for group in groups if group.error_code in _TRY_CLASSIC_ERRORS]
+            if ids:
+                groups = client.request(DescribeGroupsRequest(groups=ids), broker=node_id).groups
+                descriptions |= _parse_successful(groups, partial(_parse_classic_group, coordinator=coordinator))
+    return descriptions
+
+
+def try_fetch_committed_offsets(client: ClusterClient, group_ids: Sequence[str]) -> dict[str, CommittedOffsets]:
+    """Fetch the offsets of many groups. A group that fails is omitted, and is left to `fetch_committed_offsets`."""
+    offsets: dict[str, CommittedOffsets] = {}
+    with suppress(ClientError):
+        for node_id, ids in client.group_by_coordinator(GROUP_KEY_TYPE, group_ids).items():
+            response = client.request(build_offset_fetch(*ids), broker=node_id, max_version=MAX_OFFSET_FETCH_VERSION)
+            offsets |= _parse_successful(response.groups, parse_committed_offsets)
+    return offsets
+
+
+def _parse_successful(groups: Iterable[Any], parse: Callable[[Any], T]) -> dict[str, T]:
+    parsed = {}
+    for group in groups:
+        with suppress(ResponseError):
+            raise_for_error(group.error_code)
+            parsed[group.group_id] = parse(group)
+    return parsed
 
 
 def commit_offsets(

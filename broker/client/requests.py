@@ -182,10 +182,10 @@ def parse_produce(response: produce.ProduceResponse) -> list[produce.PartitionPr
 # --- consumer group offsets
 
 
-def build_offset_fetch(group_id: str) -> offset_fetch.OffsetFetchRequest:
-    """Return a request for all committed offsets of a group."""
-    group = offset_fetch.OffsetFetchRequestGroup(group_id=group_id, topics=None)
-    return offset_fetch.OffsetFetchRequest(group_id=group_id, topics=None, groups=[group])
+def build_offset_fetch(*group_ids: str) -> offset_fetch.OffsetFetchRequest:
+    """Return a request for all committed offsets of groups. Below version 8, it covers only the first one."""
+    groups = [offset_fetch.OffsetFetchRequestGroup(group_id=group_id, topics=None) for group_id in group_ids]
+    return offset_fetch.OffsetFetchRequest(group_id=group_ids[0], topics=None, groups=groups)
 
 
 def get_group_result(response: Any) -> Any:

@@ -25,11 +25,13 @@ from odradek.broker.tools.cli.client_options import add_connection_options, open
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines
+from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.reset_offsets import OFFSET_OPTION_TYPE
 
 Description = TypeVar("Description", ConsumerGroupDescription, StreamsGroupDescription)
 
 REBALANCING_STATES = frozenset({"PreparingRebalance", "CompletingRebalance", "Assigning", "Reconciling"})
+MAX_GROUPS_PER_REQUEST = 100
 
 
 def build_group_parser(
@@ -139,22 +141,32 @@ def show_group_states(groups: Sequence[ConsumerGroupListing], options: Namespace
 
 
 def describe_groups(
-    group_ids: Iterable[str],
+    group_ids: Sequence[str],
     describe: Callable[[str], Description],
     show: Callable[[Description], None],
     group_type: str,
+    prefetch: Callable[[Sequence[str]], None] | None = None,
 ) -> int:
-    """Call `describe` and then `show` for each group, print any warnings and errors, and return the exit status."""
-    status = 0
-    for group_id in group_ids:
-        try:
-            group = describe(group_id)
-            if (warning := state_warning(group_id, group.state, group_type)) is not None:
-                print(f"\n{warning}", file=sys.stderr)
-            show(group)
-        except ResponseError as error:
-            print(f"odradek: {error.message}", file=sys.stderr)
-            status = 1
+    """Call `describe` and then `show` for each group, print any warnings and errors, and return the exit status.
+
+    Args:
+        prefetch: Called with the next groups to describe, if there is more than one group.
+    """
+    status, shows_progress = 0, not sys.stdout.isatty()  # on a terminal, the tables show the progress
+    with ProgressBar("describing groups", len(group_ids)) as progress:
+        for index, group_id in enumerate(group_ids):
+            if prefetch is not None and len(group_ids) > 1 and index % MAX_GROUPS_PER_REQUEST == 0:
+                prefetch(group_ids[index : index + MAX_GROUPS_PER_REQUEST])
+            try:
+                group = describe(group_id)
+                if (warning := state_warning(group_id, group.state, group_type)) is not None:
+                    progress.print(f"\n{warning}")
+                show(group)
+            except ResponseError as error:
+                progress.print(f"odradek: {error.message}")
+                status = 1
+            if shows_progress:
+                progress.advance()
     return status
 
 

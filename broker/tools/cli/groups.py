@@ -8,20 +8,25 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.errors import ClientError
 from odradek.broker.client.groups import (
+    CommittedOffsets,
     ConsumerGroupDescription,
     ConsumerGroupListing,
     MemberDescription,
     describe_group,
     fetch_committed_offsets,
     list_groups,
+    try_describe_groups,
+    try_fetch_committed_offsets,
 )
-from odradek.broker.client.offsets import list_offsets
+from odradek.broker.client.offsets import OffsetResults, list_offsets
 from odradek.broker.tools.cli.group_commands import (
     build_group_parser,
     coordinator_to_json,
@@ -237,32 +242,67 @@ def _list(client: ClusterClient, options: Namespace) -> int:
 # --- describe
 
 
+class _GroupReader:
+    """Reads groups and their offsets. What `prefetch` could not read is requested separately, with retries."""
+
+    def __init__(self, client: ClusterClient, *, needs_offsets: bool) -> None:
+        self._client = client
+        self._needs_offsets = needs_offsets
+        self._groups: dict[str, ConsumerGroupDescription] = {}
+        self._committed: dict[str, CommittedOffsets] = {}
+        self._end_offsets: OffsetResults = {}
+
+    def prefetch(self, group_ids: Sequence[str]) -> None:
+        self._groups, self._committed = try_describe_groups(self._client, group_ids), {}
+        if self._needs_offsets:
+            committed = try_fetch_committed_offsets(self._client, list(self._groups))
+            with suppress(ClientError):
+                self._end_offsets = self._list_end_offsets((self._groups[name], committed[name]) for name in committed)
+                self._committed = committed
+
+    def describe(self, group_id: str) -> ConsumerGroupDescription:
+        return self._groups.get(group_id) or describe_group(self._client, group_id)
+
+    def read_offsets(self, group: ConsumerGroupDescription) -> tuple[CommittedOffsets, OffsetResults]:
+        """Return the committed offsets, and log end offsets that were read after them."""
+        if group.group_id in self._committed:
+            return self._committed[group.group_id], self._end_offsets
+        committed = fetch_committed_offsets(self._client, group.group_id)
+        return committed, self._list_end_offsets([(group, committed)])
+
+    def _list_end_offsets(self, groups: Iterable[tuple[ConsumerGroupDescription, CommittedOffsets]]) -> OffsetResults:
+        partitions: list[TopicPartition] = []
+        for group, committed in groups:
+            partitions += [*(tp for member in group.members for tp in member.partitions), *committed]
+        return list_offsets(self._client, dict.fromkeys(partitions), LATEST, wait_if_offline=False)
+
+
 def _describe(client: ClusterClient, options: Namespace) -> int:
+    reader = _GroupReader(client, needs_offsets=not options.members and options.state is None)
     show = _show_members if options.members else _show_state if options.state is not None else _show_offsets
-    return describe_groups(
-        select_group_ids(client, options), partial(describe_group, client), partial(show, client, options), "consumer"
-    )
+    group_ids = select_group_ids(client, options)
+    return describe_groups(group_ids, reader.describe, partial(show, reader, options), "consumer", reader.prefetch)
 
 
-def _show_offsets(client: ClusterClient, options: Namespace, group: ConsumerGroupDescription) -> None:
-    rows = _offset_rows(client, group)
+def _show_offsets(reader: _GroupReader, options: Namespace, group: ConsumerGroupDescription) -> None:
+    rows = _offset_rows(group, *reader.read_offsets(group))
     if options.json:
         print_json({**_group_to_json(group), "offsets": [_offset_to_json(row) for row in rows]})
     elif rows:
         print_lines(format_offsets_table(group.group_id, rows, verbose=options.verbose))
 
 
-def _offset_rows(client: ClusterClient, group: ConsumerGroupDescription) -> list[PartitionAssignmentState]:
+def _offset_rows(
+    group: ConsumerGroupDescription, committed: CommittedOffsets, end_offsets: OffsetResults
+) -> list[PartitionAssignmentState]:
     """Return the rows of the offsets table.
 
     Assigned partitions come first, grouped by member, starting with the member that has the most partitions. Unassigned
     partitions that have a committed offset follow.
     """
-    committed = fetch_committed_offsets(client, group.group_id)
     owners = {tp: member for member in group.members for tp in member.partitions}
     partitions = list(dict.fromkeys([*owners, *committed]))
-    results = list_offsets(client, partitions, LATEST, wait_if_offline=False)
-    log_end_offsets = {tp: offset for tp, (error, offset) in results.items() if error is None}
+    log_end_offsets = {tp: end_offsets[tp][1] for tp in partitions if end_offsets[tp][0] is None}
     partition_counts = {member.member_id: len(member.partitions) for member in group.members}
 
     def sort_key(partition: TopicPartition) -> tuple[int, str, TopicPartition]:
@@ -280,14 +320,14 @@ def _offset_rows(client: ClusterClient, group: ConsumerGroupDescription) -> list
     return rows
 
 
-def _show_members(client: ClusterClient, options: Namespace, group: ConsumerGroupDescription) -> None:
+def _show_members(reader: _GroupReader, options: Namespace, group: ConsumerGroupDescription) -> None:
     if options.json:
         print_json({**_group_to_json(group), "members": [_member_to_json(member) for member in group.members]})
     else:
         print_lines(format_members_table(group, verbose=options.verbose))
 
 
-def _show_state(client: ClusterClient, options: Namespace, group: ConsumerGroupDescription) -> None:
+def _show_state(reader: _GroupReader, options: Namespace, group: ConsumerGroupDescription) -> None:
     if options.json:
         print_json({**_group_to_json(group), "members": len(group.members)})
     else:
