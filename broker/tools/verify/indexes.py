@@ -14,6 +14,8 @@ from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.protocol.records.batch import NO_TIMESTAMP, BatchHeader
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 
+_ZEROS = bytes(4096)
+
 
 class IndexToCheck(NamedTuple):
     """An index file to check, and the collector that receives the findings."""
@@ -24,24 +26,32 @@ class IndexToCheck(NamedTuple):
     findings: FindingCollector
     may_be_preallocated: bool
     """True for the active segment after an unclean shutdown, and for the active segment of the metadata log."""
+    hole_bytes: int = 0
+    """The number of zeros that follow `data` in the file."""
+
+    @property
+    def size(self) -> int:
+        """The size of the file in bytes."""
+        return len(self.data) + self.hole_bytes
 
 
 def read_entries(index: IndexToCheck, entry_struct: Struct, finding_kind_prefix: str) -> list[tuple[int, ...]]:
     """Return the index entries, reporting an invalid file size or unexpected trailing zeros."""
-    data = index.data
-    trailing_bytes = len(data) % entry_struct.size
+    data, size = index.data, index.size
+    trailing_bytes = size % entry_struct.size
     if trailing_bytes:
-        description = f"size {len(data)} is not a multiple of {entry_struct.size}"
-        index.findings.add_error(f"{finding_kind_prefix}-size", index.path, description, len(data) - trailing_bytes)
-    aligned_size = len(data) - trailing_bytes
-    used_size = len(data[:aligned_size].rstrip(b"\0"))
+        description = f"size {size} is not a multiple of {entry_struct.size}"
+        index.findings.add_error(f"{finding_kind_prefix}-size", index.path, description, size - trailing_bytes)
+    aligned_size = size - trailing_bytes
+    used_size = min(len(data), aligned_size)
+    while data.endswith(_ZEROS, 0, used_size):  # a copy may have no holes, and `rstrip` is slow
+        used_size -= len(_ZEROS)
+    used_size = len(data[:used_size].rstrip(b"\0"))
     used_size += -used_size % entry_struct.size
-    if aligned_size > used_size:
-        if not index.may_be_preallocated:
-            description = f"{aligned_size - used_size} unexpected trailing zero bytes"
-            index.findings.add_error(f"{finding_kind_prefix}-size", index.path, description, used_size)
-        aligned_size = used_size
-    return list(entry_struct.iter_unpack(data[:aligned_size]))
+    if aligned_size > used_size and not index.may_be_preallocated:
+        description = f"{aligned_size - used_size} unexpected trailing zero bytes"
+        index.findings.add_error(f"{finding_kind_prefix}-size", index.path, description, used_size)
+    return list(entry_struct.iter_unpack(data[:used_size].ljust(used_size, b"\0")))
 
 
 class OffsetIndexChecker:
@@ -128,7 +138,8 @@ class TimeIndexChecker:
 
     def __init__(self, index: IndexToCheck) -> None:
         self._index = index
-        is_entry_zero = index.data == bytes(TIME_ENTRY.size) and not index.may_be_preallocated  # valid for timestamp 0
+        # One entry of zeros is valid for timestamp 0.
+        is_entry_zero = index.size == TIME_ENTRY.size and not any(index.data) and not index.may_be_preallocated
         entries = [(0, 0)] if is_entry_zero else read_entries(index, TIME_ENTRY, "timeindex")
         self._entries = [(timestamp, index.base_offset + relative_offset) for timestamp, relative_offset in entries]
         self.last_offset = self._entries[-1][1] if entries else -1

@@ -146,9 +146,13 @@ class OverlayFileSystem:
 
     # --- the changes to a file of the base file system ---
 
+    def is_overlaid(self, path: str) -> bool:
+        """Return whether the path was opened or changed, so that the base file system no longer describes it."""
+        return os.path.basename(path) in self._entries.get(os.path.dirname(path), ())
+
     def was_unlinked(self, path: str) -> bool:
         """Return whether the file was removed, replaced or renamed."""
-        return self._is_overlaid(path) and self._entry(path) is not self._inodes.get(path, False)
+        return self.is_overlaid(path) and self._entry(path) is not self._inodes.get(path, False)
 
     def was_renamed(self, path: str) -> bool:
         """Return whether the file was given another name."""
@@ -174,7 +178,7 @@ class OverlayFileSystem:
 
     def read_file(self, path: str) -> bytes:
         """See `FileSystem`."""
-        if not self._is_overlaid(path):
+        if not self.is_overlaid(path):
             return self.base.read_file(path)
         with closing(self.open(path)) as file:
             return salvage(file.read_at, file.size(), 0, set())
@@ -188,7 +192,7 @@ class OverlayFileSystem:
     def list_dir(self, path: str) -> list[DirEntry]:
         """See `FileSystem`."""
         changed = self._entries.get(path, {})
-        entries = [] if self._is_overlaid(path) else [e for e in self.base.list_dir(path) if e.name not in changed]
+        entries = [] if self.is_overlaid(path) else [e for e in self.base.list_dir(path) if e.name not in changed]
         for name, entry in changed.items():
             if entry is not None:
                 entries.append(DirEntry(name, False, True, entry.size) if isinstance(entry, _Inode) else entry)
@@ -196,15 +200,15 @@ class OverlayFileSystem:
 
     def exists(self, path: str) -> bool:
         """See `FileSystem`."""
-        return self._entry(path) is not None if self._is_overlaid(path) else self.base.exists(path)
+        return self._entry(path) is not None if self.is_overlaid(path) else self.base.exists(path)
 
     def is_dir(self, path: str) -> bool:
         """See `FileSystem`."""
-        return isinstance(self._entry(path), DirEntry) if self._is_overlaid(path) else self.base.is_dir(path)
+        return isinstance(self._entry(path), DirEntry) if self.is_overlaid(path) else self.base.is_dir(path)
 
     def file_size(self, path: str) -> int:
         """See `FileSystem`."""
-        return self._inode(path).size if self._is_overlaid(path) else self.base.file_size(path)
+        return self._inode(path).size if self.is_overlaid(path) else self.base.file_size(path)
 
     def mtime_ms(self, path: str) -> int:
         """See `FileSystem`."""
@@ -216,7 +220,7 @@ class OverlayFileSystem:
 
     def rename(self, source: str, target: str) -> None:
         """See `FileSystem`."""
-        if self._is_overlaid(source) or self._is_file(source):
+        if self.is_overlaid(source) or self._is_file(source):
             inode = self._inode(source)
             self._renamed_sources.add(inode.source)
             self._set_entry(target, inode)
@@ -268,9 +272,6 @@ class OverlayFileSystem:
         """See `FileSystem`."""
         return self.base.realpath(path)
 
-    def _is_overlaid(self, path: str) -> bool:
-        return os.path.basename(path) in self._entries.get(os.path.dirname(path), ())
-
     def _entry(self, path: str) -> _Inode | DirEntry | None:
         return self._entries[os.path.dirname(path)][os.path.basename(path)]
 
@@ -282,7 +283,7 @@ class OverlayFileSystem:
         return any(entry.name == name and entry.is_file for entry in self.base.list_dir(directory))
 
     def _inode(self, path: str) -> _Inode:
-        if not self._is_overlaid(path):
+        if not self.is_overlaid(path):
             with closing(self.base.open(path, writable=False)) as file:
                 self._inodes[path] = _Inode(path, file.size(), self.base.mtime_ms(path))
             self._set_entry(path, self._inodes[path])
@@ -290,6 +291,13 @@ class OverlayFileSystem:
         if not isinstance(entry, _Inode):
             raise _os_error(errno.ENOENT if entry is None else errno.EISDIR, path)
         return entry
+
+
+def find_owner(fs: FileSystem, path: str) -> FileSystem:
+    """Return the topmost overlay that has opened or changed a file, or else the file system below all overlays."""
+    while isinstance(fs, OverlayFileSystem) and not fs.is_overlaid(path):
+        fs = fs.base
+    return fs
 
 
 def _os_error(number: int, path: str) -> OSError:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from odradek.broker.tools.files import read_sparse_file
 from odradek.broker.tools.verify.findings import FindingCollector
-from odradek.broker.tools.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker
+from odradek.broker.tools.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker, read_entries
 from odradek.protocol.records.batch import parse_header
+from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from tests.support.formats import batches
 
@@ -118,3 +120,20 @@ def test_time_entry_of_zeros_is_valid_only_for_timestamp_zero(timestamp: int, is
 
 def test_active_segment_may_lack_final_entry_after_crash() -> None:
     assert check_time_index((1000, 1), may_be_preallocated=True) == []
+
+
+@pytest.mark.parametrize("garbage_position", [None, 4095, 4096, 300_000, (1 << 20) - 1])
+def test_hole_of_a_preallocated_index_is_not_read_but_data_in_it_is(tmp_path, garbage_position):
+    with open(path := tmp_path / "0.timeindex", "wb") as file:
+        file.write(TIME_ENTRY.pack(1000, 1))
+        file.truncate(1 << 20)
+        if garbage_position is not None:
+            file.seek(garbage_position)
+            file.write(b"x")
+    data, hole_bytes = read_sparse_file(PosixFileSystem(), str(path))
+    assert data + bytes(hole_bytes) == path.read_bytes()
+    if garbage_position is None and path.stat().st_blocks < 256:  # the file system has holes
+        assert len(data) < 1 << 17
+    sparse, whole = make_check_input(data)._replace(hole_bytes=hole_bytes), make_check_input(path.read_bytes())
+    assert read_entries(sparse, TIME_ENTRY, "timeindex") == read_entries(whole, TIME_ENTRY, "timeindex")
+    assert sparse.findings.to_list() == whole.findings.to_list()
