@@ -215,17 +215,20 @@ class LogDirLoader:
             self.failure = to_storage_failure("load", error, self.log_dir.path)
             self.is_stopped = True
 
-    def replay_journal(self, *, rewrites_logs: bool = True) -> None:
+    def replay_journal(self, *, rewrites_logs: bool = True, on_rewrite: Callable[[], None] = lambda: None) -> None:
         """Run the steps of `plan_replay` in the calling thread."""
-        for call in chain.from_iterable(self.plan_replay(rewrites_logs=rewrites_logs)):
+        for call in chain.from_iterable(self.plan_replay(rewrites_logs=rewrites_logs, on_rewrite=on_rewrite)):
             call()
 
-    def plan_replay(self, thread_count: int = 1, *, rewrites_logs: bool = True) -> Iterator[list[Callable[[], None]]]:
+    def plan_replay(
+        self, thread_count: int = 1, *, rewrites_logs: bool = True, on_rewrite: Callable[[], None] = lambda: None
+    ) -> Iterator[list[Callable[[], None]]]:
         """Yield the steps that replay the journal, even if it is now disabled. They block and fail like `mark_in_use`.
 
         Args:
             thread_count: The most calls in one step. They may run concurrently, and must end before the next step.
             rewrites_logs: False for a prediction, which only needs the content of the files.
+            on_rewrite: Called for each log that is rewritten.
         """
         replay, new_topic_ids = self.log_dir.journal_replay, self.log_dir.first_flushes.new_topic_ids
         targets = [
@@ -246,7 +249,7 @@ class LogDirLoader:
         if rewrites_logs and targets and not self.had_clean_shutdown:
             replay.plan_rewrites(targets)
             yield plan(self.log_dir.sync)
-            yield plan(replay.sync_logs, len(replay.unsynced_logs))
+            yield plan(partial(replay.sync_logs, on_rewrite), len(replay.unsynced_logs))
         yield plan(partial(replay.restore, targets, had_clean_shutdown=self.had_clean_shutdown))
         yield plan(replay.sync_logs, len(replay.unsynced_logs))
         yield plan(replay.finish)

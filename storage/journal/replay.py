@@ -115,8 +115,8 @@ class JournalReplay:
             targets = [target for target in targets if not target.is_future and target.tp not in self._incomplete]
             self._replay(JournalReader(self._fs, self._paths), targets, is_read_only=had_clean_shutdown)
 
-    def sync_logs(self) -> None:
-        """Do the queued work. May run in several threads concurrently.
+    def sync_logs(self, on_log: Callable[[], None] = lambda: None) -> None:
+        """Do the queued work, and call `on_log` before that of each log. May run in several threads concurrently.
 
         Raises only StorageFailure, after which no further step may run.
         """
@@ -125,6 +125,7 @@ class JournalReplay:
                 target, sync = self.unsynced_logs.popleft()
             except IndexError:
                 return
+            on_log()
             try:
                 sync()
             except DiskFull:  # a copy-on-write file system needs space even for a rewrite

@@ -55,12 +55,12 @@ def run(arguments: Sequence[str]) -> int:
     def verify(topics: Sequence[str]) -> tuple[LogDirVerifier, VerificationReport]:
         # `force`, because this process holds the locks.
         verifier = LogDirVerifier(fs, paths, config=config, topics=topics, jobs=options.jobs, force=True)
-        with ProgressBar("verifying", verifier.size_bytes) as progress:
+        with ProgressBar("verifying", verifier.total_work) as progress:
             return verifier, verifier.run(progress.advance)
 
     try:
         with lock_log_dirs(fs, paths):
-            changes = replay_journals(fs, paths) if options.execute else []
+            changes = replay_journals(fs, paths, ProgressBar) if options.execute else []
             verifier, report = verify(options.topic)
             warn_about_missing_topics(options.topic, report)
             repairer = LogDirRepairer(verifier, report, accept_metadata_loss=options.accept_metadata_loss)

@@ -77,7 +77,7 @@ def run(arguments: Sequence[str]) -> int:
             jobs=options.jobs,
             force=options.force,
         )
-        with ProgressBar("verifying", verifier.size_bytes) as progress:
+        with ProgressBar("verifying", verifier.total_work) as progress:
             report = verifier.run(progress.advance)
     except VerificationError as error:
         raise CommandError(str(error), status=EXIT_CANNOT_VERIFY) from error

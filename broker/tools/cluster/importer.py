@@ -152,11 +152,15 @@ class ClusterImport:
             if await begin_import(database, source.fingerprint):
                 self._notify("the directories have changed since the interrupted import, which starts again")
             uploaded: dict[TopicIdPartition, int] = {}
-            for group in _groups(logs):
-                uploaded |= await self._register_partitions(context, group)
+            with self._progress("creating partitions", len(logs)) as counter:
+                for group in _groups(logs):
+                    uploaded |= await self._register_partitions(context, group)
+                    counter.advance(len(group))
             await self._upload(context, logs, uploaded)
-            for group in _groups(logs):
-                await _store_states(context, group)
+            with self._progress("storing producer state", len(logs)) as counter:
+                for group in _groups(logs):
+                    await _store_states(context, group)
+                    counter.advance(len(group))
             await _register_garbage(context, tier)
             snapshot = _encode_metadata(source.image, logs, self._extra_records)
             source.mark()

@@ -197,7 +197,7 @@ class SourceNode:
             MigrationError: A file is damaged, or a partition has no log.
         """
         verifier = self._verifier
-        with progress("verifying", verifier.size_bytes) as counter:
+        with progress("verifying", verifier.total_work) as counter:
             report = verifier.run(counter.advance)
         if errors := [finding for finding in report.findings if finding.is_error]:
             raise MigrationError(

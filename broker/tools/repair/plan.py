@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.tools.verify.startup import replay_journal
 from odradek.storage.checkpoints.checkpoint_file import replace_file
@@ -12,6 +12,9 @@ from odradek.storage.env.fs import FileSystem
 from odradek.storage.journal.files import list_journal_files
 from odradek.storage.segment.names import META_PROPERTIES
 from odradek.storage.segment.quarantine import quarantine
+
+if TYPE_CHECKING:
+    from odradek.broker.tools.inventory import Progress
 
 
 class RepairError(Exception):
@@ -29,7 +32,7 @@ class Change(NamedTuple):
     offsets: range | None = None
 
 
-def replay_journals(fs: FileSystem, log_dirs: Iterable[str]) -> list[Change]:
+def replay_journals(fs: FileSystem, log_dirs: Iterable[str], progress: Progress) -> list[Change]:
     """Replay and remove the journals before a tool rewrites logs, because their entries refer to byte positions.
 
     As at startup, the unflushed data of every log is first written again, without any change.
@@ -42,7 +45,9 @@ def replay_journals(fs: FileSystem, log_dirs: Iterable[str]) -> list[Change]:
     for log_dir in log_dirs:
         for path in list_journal_files(fs, log_dir):
             save_original(fs, path)
-        if restored_bytes := replay_journal(fs, log_dir, rewrites_logs=True).restored_bytes:
+        with progress("syncing", len(fs.list_dir(log_dir))) as counter:
+            restored_bytes = replay_journal(fs, log_dir, rewrites_logs=True, on_rewrite=counter.advance).restored_bytes
+        if restored_bytes:
             changes.append(Change("restored", log_dir, f"{restored_bytes} bytes that only the journal holds"))
     return changes
 

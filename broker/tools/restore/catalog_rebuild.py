@@ -119,7 +119,7 @@ class CatalogRebuild:
             ]
             plans += lost_plans
             if not dry_run:
-                self.report += replay_journals(self._fs, (log_dir.path for log_dir in log_dirs))
+                self.report += replay_journals(self._fs, (log_dir.path for log_dir in log_dirs), self._progress)
                 self._replace_catalog(plans, garbage, image, log_dirs)  # first, or a new log could follow a gap
                 for index, log_dir in enumerate(log_dirs[: len(logs)]):
                     self._install_logs(logs[index :: len(log_dirs)], log_dir)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import os.path
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import NamedTuple
@@ -158,11 +158,14 @@ def discover_logs(fs: FileSystem, path: str) -> LogDirLoader:
     return loader
 
 
-def replay_journal(fs: FileSystem, path: str, *, rewrites_logs: bool) -> JournalReplay:
+def replay_journal(
+    fs: FileSystem, path: str, *, rewrites_logs: bool, on_rewrite: Callable[[], None] = lambda: None
+) -> JournalReplay:
     """Replay and remove a log directory's journal as startup does. This changes `fs`, so a prediction needs an overlay.
 
     Args:
         rewrites_logs: See `LogDirLoader.plan_replay`.
+        on_rewrite: Called for each log that is rewritten.
 
     Raises:
         StorageFailure: The journal is still needed, because of an I/O error or a full disk.
@@ -170,7 +173,7 @@ def replay_journal(fs: FileSystem, path: str, *, rewrites_logs: bool) -> Journal
     loader = _create_loader(fs, path)
     with _without_logging():
         loader.discover_logs()
-        loader.replay_journal(rewrites_logs=rewrites_logs)
+        loader.replay_journal(rewrites_logs=rewrites_logs, on_rewrite=on_rewrite)
     if loader.failure is not None or loader.log_dir.journal_replay.postponed:
         raise loader.failure or StorageFailure("no space to write the unflushed records", path)
     return loader.log_dir.journal_replay

@@ -65,6 +65,8 @@ from odradek.storage.types import TopicPartition
 
 _PROGRESS_INTERVAL_BYTES = 4 << 20
 """Number of bytes a worker reads between progress reports."""
+_WORK_PER_LOG = 512 << 10
+"""Checking an empty log takes about as long as reading this many bytes."""
 
 LogResultAndFindings = tuple[LogCheckResult, list[Finding]]
 
@@ -282,9 +284,9 @@ class LogDirVerifier:
         return self._fs
 
     @property
-    def size_bytes(self) -> int:
-        """Total size of the segments to check."""
-        return sum(_log_size_bytes(self._fs, log.path) for _, log in self._selected_logs)
+    def total_work(self) -> int:
+        """The progress that `run` reports in total: the size of the segments, and a fixed amount for each log."""
+        return sum(_WORK_PER_LOG + _log_size_bytes(self._fs, log.path) for _, log in self._selected_logs)
 
     @cached_property
     def _selected_logs(self) -> list[tuple[LogDirContents, DiscoveredLog]]:
@@ -295,7 +297,7 @@ class LogDirVerifier:
         """Run all checks. I/O errors are recorded as findings instead of being raised.
 
         Args:
-            on_progress: Called with the number of bytes read since the previous call.
+            on_progress: Called with the part of `total_work` that was done since the previous call.
 
         Returns:
             The report, with findings sorted by path and position.
@@ -313,6 +315,7 @@ class LogDirVerifier:
             for result, log_findings in check_logs(self._fs, contexts, self._jobs, on_progress):
                 self._results.append(result)
                 self._findings.extend(log_findings)
+                on_progress(_WORK_PER_LOG)
         except WorkerDiedError as error:
             raise VerificationError("a worker process exited unexpectedly; retry with --jobs 1") from error
         self._check_log_placement()
@@ -421,6 +424,7 @@ class LogDirVerifier:
         if is_selected:
             self._results.append(result)
             self._findings.extend(findings.to_list())
+            on_progress(_WORK_PER_LOG)
 
     def _find_topic_id(self, topic: str) -> bytes | None:
         found = self._image.topics_by_name.get(topic)
