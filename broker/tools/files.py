@@ -9,7 +9,6 @@ import errno
 import os
 import os.path
 import re
-from contextlib import closing, suppress
 from typing import NamedTuple
 
 from odradek.protocol.records.batch import BatchHeader
@@ -60,17 +59,7 @@ class SizeLimitedFileSystem(PosixFileSystem):
         return super().read_file(path)
 
 
-def read_sparse_file(fs: FileSystem, path: str) -> tuple[bytes, int]:
-    """Like `fs.read_file`, but return the content without a hole at its end, and the size of that hole."""
-    if isinstance(fs, PosixFileSystem):
-        with suppress(OSError), closing(fs.open(path, writable=False)) as file:  # `read_file` handles the errors
-            size, end = file.size(), _find_data_end(file.fd)
-            if end < size <= MAX_READ_FILE_BYTES:
-                return file.read_at(end, 0), size - end
-    return fs.read_file(path), 0
-
-
-def _find_data_end(fd: int) -> int:
+def find_data_end(fd: int) -> int:
     """Return the position after a file's last data. A file system that does not report holes gives the file size."""
     end = 0
     try:

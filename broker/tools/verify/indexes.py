@@ -14,7 +14,7 @@ from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.protocol.records.batch import NO_TIMESTAMP, BatchHeader
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 
-_ZEROS = bytes(4096)
+_ZEROS = bytes(1 << 16)
 
 
 class IndexToCheck(NamedTuple):

@@ -13,11 +13,11 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import NamedTuple
 
-from odradek.broker.tools.files import open_segment, read_batch, read_sparse_file
+from odradek.broker.tools.files import open_segment, read_batch
 from odradek.broker.tools.verify.context import LogCheckContext, LogCheckResult, LogContentType
 from odradek.broker.tools.verify.findings import Finding, FindingCollector, StartupAction
 from odradek.broker.tools.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker
-from odradek.broker.tools.verify.overlay import find_owner
+from odradek.broker.tools.verify.overlay import read_sparse_file
 from odradek.broker.tools.verify.producers import ProducerStateChecker
 from odradek.broker.tools.verify.records import RecordChecker
 from odradek.broker.tools.verify.startup import DERIVED_SUFFIXES, LoadOutcome, Location
@@ -410,7 +410,7 @@ class LogChecker:
         for suffix, kind in ((INDEX_SUFFIX, "index"), (TIME_INDEX_SUFFIX, "timeindex")):
             path = self._path(base_offset, suffix)
             if base_offset in self._offsets_by_extension[suffix]:
-                data, hole_bytes = read_sparse_file(find_owner(self._fs, path), path)
+                data, hole_bytes = read_sparse_file(self._fs, path)
                 indexes.append(IndexToCheck(path, base_offset, data, self._findings, may_be_preallocated, hole_bytes))
             else:
                 indexes.append(None)

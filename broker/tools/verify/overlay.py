@@ -8,10 +8,13 @@ import os.path
 import weakref
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from functools import lru_cache
 from tempfile import SpooledTemporaryFile
 from typing import NamedTuple
 
+from odradek.broker.tools.files import MAX_READ_FILE_BYTES, find_data_end
 from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace, File, FileSystem
+from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.env.sectors import BLOCK_BYTES, BadSector, salvage
 from odradek.storage.segment.quarantine import QUARANTINE_DIR
 
@@ -42,18 +45,17 @@ class _OverlayFile:
 
     fd = -1
 
-    def __init__(
-        self, path: str, inode: _Inode, spool: SpooledTemporaryFile[bytes], source: File | None = None
-    ) -> None:
+    def __init__(self, path: str, inode: _Inode, spool: SpooledTemporaryFile[bytes], base: FileSystem) -> None:
         self.path = path
         self._inode = inode
         self._spool = spool
-        self._source = source
+        self._base = base
+        self._source: File | None = None  # opened by the first read
 
     def read_at(self, size: int, position: int) -> bytes:
         inode, end = self._inode, min(position + size, self._inode.size)
         source_bytes = min(end, inode.source_bytes) - position
-        data = self._read_source(self._source, source_bytes, position) if self._source and source_bytes > 0 else b""
+        data = self._read_source(source_bytes, position) if source_bytes > 0 else b""
         if not inode.writes:
             return data.ljust(end - position, b"\0")
         buffer = bytearray(data.ljust(end - position, b"\0"))
@@ -63,10 +65,12 @@ class _OverlayFile:
                 buffer[overlap.start - position : overlap.stop - position] = written
         return bytes(buffer)
 
-    def _read_source(self, source: File, size: int, position: int) -> bytes:
+    def _read_source(self, size: int, position: int) -> bytes:
         """Read the real file. As on a disk, a bad sector disappears when its whole block is overwritten."""
+        if self._source is None:
+            self._source = self._base.open(self._inode.source, writable=False)
         bad_blocks: set[int] = set()
-        data, writes = salvage(source.read_at, size, position, bad_blocks), self._inode.writes
+        data, writes = salvage(self._source.read_at, size, position, bad_blocks), self._inode.writes
         for block in bad_blocks:
             end = min(block + BLOCK_BYTES, self._inode.size)
             if not any(write.position <= block and end <= write.position + write.size for write in writes):
@@ -133,10 +137,12 @@ class OverlayFileSystem:
 
     def __init__(self, base: FileSystem) -> None:
         self.base = base
-        # By directory and name: a file in use, a directory that was created or renamed, or None for a removed entry.
-        self._entries: dict[str, dict[str, _Inode | DirEntry | None]] = {}
+        # By path: a file in use, a directory that was created or renamed, or None for a removed entry.
+        self._entries: dict[str, _Inode | DirEntry | None] = {}
+        self._entries_by_dir: dict[str, dict[str, _Inode | DirEntry | None]] = {}  # the same, by directory and name
         self._inodes: dict[str, _Inode] = {}  # by source
         self._renamed_sources: set[str] = set()
+        self._list_base_dir = lru_cache(maxsize=1)(base.list_dir)  # the check of a log lists its directory often
         self._spool = SpooledTemporaryFile()  # noqa: SIM115
         self._close_spool = weakref.finalize(self, self._spool.close)
 
@@ -146,13 +152,16 @@ class OverlayFileSystem:
 
     # --- the changes to a file of the base file system ---
 
-    def is_overlaid(self, path: str) -> bool:
-        """Return whether the path was opened or changed, so that the base file system no longer describes it."""
-        return os.path.basename(path) in self._entries.get(os.path.dirname(path), ())
+    def is_unchanged(self, path: str) -> bool:
+        """Return whether the file still has its name and its content. May raise OSError."""
+        if self.was_unlinked(path):
+            return False
+        inode = self._inodes.get(path)
+        return inode is None or (not inode.writes and inode.size == inode.source_bytes == self.base.file_size(path))
 
     def was_unlinked(self, path: str) -> bool:
         """Return whether the file was removed, replaced or renamed."""
-        return self.is_overlaid(path) and self._entry(path) is not self._inodes.get(path, False)
+        return path in self._entries and self._entries[path] is not self._inodes.get(path, False)
 
     def was_renamed(self, path: str) -> bool:
         """Return whether the file was given another name."""
@@ -172,13 +181,11 @@ class OverlayFileSystem:
         """See `FileSystem`."""
         if create and not self.exists(path):
             self._set_entry(path, _Inode())
-        inode = self._inode(path)
-        source = self.base.open(inode.source, writable=False) if inode.source else None
-        return _OverlayFile(path, inode, self._spool, source)
+        return _OverlayFile(path, self._inode(path), self._spool, self.base)
 
     def read_file(self, path: str) -> bytes:
         """See `FileSystem`."""
-        if not self.is_overlaid(path):
+        if path not in self._entries:
             return self.base.read_file(path)
         with closing(self.open(path)) as file:
             return salvage(file.read_at, file.size(), 0, set())
@@ -191,8 +198,8 @@ class OverlayFileSystem:
 
     def list_dir(self, path: str) -> list[DirEntry]:
         """See `FileSystem`."""
-        changed = self._entries.get(path, {})
-        entries = [] if self.is_overlaid(path) else [e for e in self.base.list_dir(path) if e.name not in changed]
+        changed = self._entries_by_dir.get(path, {})
+        entries = [] if path in self._entries else [e for e in self._list_base_dir(path) if e.name not in changed]
         for name, entry in changed.items():
             if entry is not None:
                 entries.append(DirEntry(name, False, True, entry.size) if isinstance(entry, _Inode) else entry)
@@ -200,15 +207,15 @@ class OverlayFileSystem:
 
     def exists(self, path: str) -> bool:
         """See `FileSystem`."""
-        return self._entry(path) is not None if self.is_overlaid(path) else self.base.exists(path)
+        return self._entries[path] is not None if path in self._entries else self.base.exists(path)
 
     def is_dir(self, path: str) -> bool:
         """See `FileSystem`."""
-        return isinstance(self._entry(path), DirEntry) if self.is_overlaid(path) else self.base.is_dir(path)
+        return isinstance(self._entries[path], DirEntry) if path in self._entries else self.base.is_dir(path)
 
     def file_size(self, path: str) -> int:
         """See `FileSystem`."""
-        return self._inode(path).size if self.is_overlaid(path) else self.base.file_size(path)
+        return self._inode(path).size if path in self._entries else self.base.file_size(path)
 
     def mtime_ms(self, path: str) -> int:
         """See `FileSystem`."""
@@ -220,7 +227,7 @@ class OverlayFileSystem:
 
     def rename(self, source: str, target: str) -> None:
         """See `FileSystem`."""
-        if self.is_overlaid(source) or self._is_file(source):
+        if source in self._entries or self._is_file(source):
             inode = self._inode(source)
             self._renamed_sources.add(inode.source)
             self._set_entry(target, inode)
@@ -247,7 +254,7 @@ class OverlayFileSystem:
 
     def lock(self, path: str) -> _OverlayFile:
         """Return a handle that holds nothing."""
-        return _OverlayFile(path, _Inode(), self._spool)
+        return _OverlayFile(path, _Inode(), self._spool, self.base)
 
     open_dir = lock
 
@@ -272,32 +279,36 @@ class OverlayFileSystem:
         """See `FileSystem`."""
         return self.base.realpath(path)
 
-    def _entry(self, path: str) -> _Inode | DirEntry | None:
-        return self._entries[os.path.dirname(path)][os.path.basename(path)]
-
     def _set_entry(self, path: str, entry: _Inode | DirEntry | None) -> None:
-        self._entries.setdefault(os.path.dirname(path), {})[os.path.basename(path)] = entry
+        directory, name = os.path.split(path)
+        self._entries[path] = self._entries_by_dir.setdefault(directory, {})[name] = entry
 
     def _is_file(self, path: str) -> bool:
         directory, name = os.path.split(path)
-        return any(entry.name == name and entry.is_file for entry in self.base.list_dir(directory))
+        return any(entry.name == name and entry.is_file for entry in self._list_base_dir(directory))
 
     def _inode(self, path: str) -> _Inode:
-        if not self.is_overlaid(path):
+        if path not in self._entries:
             with closing(self.base.open(path, writable=False)) as file:
                 self._inodes[path] = _Inode(path, file.size(), self.base.mtime_ms(path))
             self._set_entry(path, self._inodes[path])
-        entry = self._entry(path)
+        entry = self._entries[path]
         if not isinstance(entry, _Inode):
             raise _os_error(errno.ENOENT if entry is None else errno.EISDIR, path)
         return entry
 
 
-def find_owner(fs: FileSystem, path: str) -> FileSystem:
-    """Return the topmost overlay that has opened or changed a file, or else the file system below all overlays."""
-    while isinstance(fs, OverlayFileSystem) and not fs.is_overlaid(path):
-        fs = fs.base
-    return fs
+def read_sparse_file(fs: FileSystem, path: str) -> tuple[bytes, int]:
+    """Like `fs.read_file`, but return the content without a hole at its end, and the size of that hole."""
+    with suppress(OSError):  # `read_file` handles the errors
+        real_fs = fs
+        while isinstance(real_fs, OverlayFileSystem) and real_fs.is_unchanged(path):
+            real_fs = real_fs.base
+        if isinstance(real_fs, PosixFileSystem):
+            with closing(real_fs.open(path, writable=False)) as file:
+                if (end := find_data_end(file.fd)) < (size := file.size()) <= MAX_READ_FILE_BYTES:
+                    return file.read_at(end, 0), size - end
+    return fs.read_file(path), 0
 
 
 def _os_error(number: int, path: str) -> OSError:

@@ -171,8 +171,9 @@ def _run_worker(
     try:
         while True:
             outcome = _check_log(fs, contexts[pipe.recv()], on_progress)
-            pipe.send(unreported_bytes)
-            unreported_bytes = 0
+            if unreported_bytes:
+                pipe.send(unreported_bytes)
+                unreported_bytes = 0
             pipe.send(outcome)
     except (EOFError, BrokenPipeError):
         return

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from odradek.broker.tools.files import read_sparse_file
 from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.broker.tools.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker, read_entries
+from odradek.broker.tools.verify.overlay import read_sparse_file
 from odradek.protocol.records.batch import parse_header
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY

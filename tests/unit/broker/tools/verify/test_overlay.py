@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from odradek.broker.tools.verify.overlay import OverlayFileSystem
+from odradek.broker.tools.verify.overlay import OverlayFileSystem, read_sparse_file
 from odradek.storage.env.posix import PosixFileSystem
 
 FILE_BYTES = 1 << 20
@@ -31,3 +31,23 @@ def test_large_writes_leave_memory_if_possible_and_can_be_read(tmp_path, monkeyp
         for number, path in enumerate(paths):
             assert overlay.read_file(path) == bytes([number]) * FILE_BYTES
         assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("change", ["none", "write", "truncate", "replace"])
+def test_hole_is_skipped_unless_the_overlay_has_changed_the_file(tmp_path, change):
+    path = str(tmp_path / "0.index")
+    with open(path, "wb") as file:
+        file.write(b"entry")
+        file.truncate(FILE_BYTES)
+    with closing(OverlayFileSystem(PosixFileSystem())) as overlay:
+        with closing(overlay.open(path)) as opened:
+            if change == "write":
+                opened.write_at(b"x", FILE_BYTES // 2)
+            elif change == "truncate":
+                opened.truncate(2)
+            elif change == "replace":
+                overlay.write_file(path + ".tmp", b"other")
+                overlay.rename(path + ".tmp", path)
+        data, hole_bytes = read_sparse_file(overlay, path)
+        assert data + bytes(hole_bytes) == overlay.read_file(path)
+        assert hole_bytes == (read_sparse_file(overlay.base, path)[1] if change == "none" else 0)
