@@ -12,6 +12,7 @@ import pytest
 from odradek.broker.tools.verify import verifier
 from odradek.broker.tools.verify.context import LogCheckContext, LogCheckResult
 from odradek.broker.tools.verify.verifier import WorkerDiedError, check_logs
+from odradek.storage.env import posix
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.types import TopicPartition
 from tests.support.formats import batches
@@ -52,3 +53,24 @@ def test_closing_generator_terminates_workers(tmp_path: Path) -> None:
     next(outcomes)
     outcomes.close()  # type: ignore[attr-defined]
     assert set(multiprocessing.active_children()) <= before
+
+
+def test_empty_logs_advance_the_progress_to_its_total(tmp_path: Path) -> None:
+    for context in create_logs(tmp_path, 3)[1:]:
+        os.truncate(f"{context.directory}/{0:020}.log", 0)
+    checker, progress = verifier.LogDirVerifier(PosixFileSystem(), [str(tmp_path)]), []
+    checker.run(progress.append)
+    assert sum(progress) == checker.total_work and len(progress) > 3
+
+
+def test_preallocated_indexes_are_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    [context] = create_logs(tmp_path, 1)
+    for suffix in (".index", ".timeindex"):
+        with open(path := f"{context.directory}/{0:020}{suffix}", "wb") as file:
+            file.truncate(12 << 20)
+    if os.stat(path).st_blocks:
+        pytest.skip("the file system has no holes")
+    sizes: list[int] = []
+    monkeypatch.setattr(posix, "pread", lambda fd, size, position: sizes.append(size) or os.pread(fd, size, position))
+    assert verifier.LogDirVerifier(PosixFileSystem(), [str(tmp_path)]).run().results[0].record_count == 1
+    assert 0 < sum(sizes) < 1 << 20
