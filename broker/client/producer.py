@@ -27,7 +27,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, repeat
+from operator import add, length_hint
 from typing import Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
@@ -154,8 +155,10 @@ class ProducerBatch:
 
 
 def _estimate_sizes(records: RecordColumns) -> list[int]:
-    pairs = zip(records.keys, records.values, strict=True)
-    sizes = [RECORD_OVERHEAD_BYTES + (len(key) if key else 0) + (len(value) if value else 0) for key, value in pairs]
+    sums: Iterable[int] = repeat(RECORD_OVERHEAD_BYTES, records.record_count)
+    for column in filter(any, (records.keys, records.values)):
+        sums = map(add, sums, map(length_hint, column))  # 0 for None
+    sizes = list(sums)
     if any(records.headers):
         for index, headers in enumerate(records.headers):
             for name, content in headers or ():

@@ -7,25 +7,19 @@ versions that have names.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek.broker.client.cluster import PartitionResult, TopicPartition, group_by_topic
 from odradek.broker.client.errors import single_result
-from odradek.protocol.messages import alter_share_group_offsets as alter_share
-from odradek.protocol.messages import (
-    create_topics,
-    delete_records,
-    describe_acls,
-    describe_configs,
-    fetch,
-    list_offsets,
-    offset_fetch,
-    produce,
-)
-from odradek.protocol.messages import describe_share_group_offsets as describe_share
-from odradek.protocol.messages import incremental_alter_configs as alter_configs
+from odradek.protocol.messages import fetch, list_offsets, offset_fetch, produce
 from odradek.protocol.messages import offset_commit as commit
 from odradek.protocol.uuids import ZERO_UUID
+
+if TYPE_CHECKING:  # imported on first use, so that `produce` and `consume` start faster
+    from odradek.protocol.messages import alter_share_group_offsets as alter_share
+    from odradek.protocol.messages import create_topics, delete_records, describe_acls, describe_configs
+    from odradek.protocol.messages import describe_share_group_offsets as describe_share
+    from odradek.protocol.messages import incremental_alter_configs as alter_configs
 
 MAX_FETCH_VERSION = 12
 MAX_PRODUCE_VERSION = 12
@@ -71,6 +65,8 @@ def build_delete_records(
 
     Odradek rejects a topic whose id differs from its entry in `topic_ids`. This needs version 2, and Kafka ignores it.
     """
+    from odradek.protocol.messages import delete_records
+
     topics = [
         delete_records.DeleteRecordsTopic(
             name=name,
@@ -250,6 +246,8 @@ def parse_offset_commit(response: commit.OffsetCommitResponse) -> list[Any]:
 
 def build_describe_share_offsets(group_id: str) -> describe_share.DescribeShareGroupOffsetsRequest:
     """Return a request for all partitions that a share group has state for."""
+    from odradek.protocol.messages import describe_share_group_offsets as describe_share
+
     group = describe_share.DescribeShareGroupOffsetsRequestGroup(group_id=group_id, topics=None)
     return describe_share.DescribeShareGroupOffsetsRequest(groups=[group])
 
@@ -270,6 +268,8 @@ def build_alter_share_offsets(
     group_id: str, offsets: Mapping[TopicPartition, int]
 ) -> alter_share.AlterShareGroupOffsetsRequest:
     """Return a request that sets the first offset to deliver in each partition."""
+    from odradek.protocol.messages import alter_share_group_offsets as alter_share
+
     topics = [
         alter_share.AlterShareGroupOffsetsRequestTopic(
             topic_name=name,
@@ -303,6 +303,8 @@ def build_create_topic(
     configs: Iterable[tuple[str, str]] = (),
 ) -> create_topics.CreateTopicsRequest:
     """Return a request that creates one topic. An `assignment` lists the broker ids of each partition."""
+    from odradek.protocol.messages import create_topics
+
     topic = create_topics.CreatableTopic(
         name=name,
         num_partitions=partition_count,
@@ -320,6 +322,8 @@ def build_describe_acls(
     resource_type: int = ACL_ANY, name: str | None = None, pattern_type: int = ACL_ANY, principal: str | None = None
 ) -> describe_acls.DescribeAclsRequest:
     """Return a request for the matching ACLs with any host, operation and permission type. None matches all."""
+    from odradek.protocol.messages import describe_acls
+
     return describe_acls.DescribeAclsRequest(
         resource_type_filter=resource_type,
         resource_name_filter=name,
@@ -335,6 +339,8 @@ def build_describe_configs(
     resource_type: int, names: Iterable[str], *, keys: list[str] | None = None, include_synonyms: bool = False
 ) -> describe_configs.DescribeConfigsRequest:
     """Return a request for the configs of some resources of one type. Without `keys`, it requests all configs."""
+    from odradek.protocol.messages import describe_configs
+
     resources = [
         describe_configs.DescribeConfigsResource(
             resource_type=resource_type, resource_name=name, configuration_keys=keys
@@ -348,6 +354,8 @@ def build_alter_configs(
     resource_type: int, name: str, changes: Iterable[tuple[str, str | None]]
 ) -> alter_configs.IncrementalAlterConfigsRequest:
     """Return a request that changes the configs of one resource atomically. The value None deletes a key."""
+    from odradek.protocol.messages import incremental_alter_configs as alter_configs
+
     configs = [
         alter_configs.AlterableConfig(
             name=key, config_operation=_DELETE_CONFIG if value is None else _SET_CONFIG, value=value

@@ -1,7 +1,10 @@
 """Building of v2 record batches, for records that the broker writes or re-encodes."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import cache, partial
 from itertools import repeat
+from operator import itemgetter
 from struct import Struct
 from typing import Any
 
@@ -37,18 +40,23 @@ RecordTuple = (
 
 _COPY_CHUNK_BYTES = 1024 * 1024
 _UINT32 = Struct(">I")
-_MAX_CACHED_VARINT = 8191
+_MAX_ONE_BYTE_VARINT, _MAX_TWO_BYTE_VARINT = 63, 8191
 
 
-class _VarintCache(dict[int, bytes]):
-    def __missing__(self, value: int) -> bytes:
-        encoded = encode_varint(value)
-        if -1 <= value <= _MAX_CACHED_VARINT:
-            self[value] = encoded
+class _Cache(dict[int, bytes]):
+    """Keeps the encodings of small numbers. A hit needs no Python call."""
+
+    def __init__(self, encode: Callable[[int], bytes]) -> None:
+        self._encode = encode
+
+    def __missing__(self, number: int) -> bytes:
+        encoded = self._encode(number)
+        if -1 <= number <= _MAX_TWO_BYTE_VARINT:
+            self[number] = encoded
         return encoded
 
 
-_varint = _VarintCache().__getitem__
+_varint = _Cache(encode_varint).__getitem__
 
 
 def build_batch(
@@ -167,6 +175,9 @@ def encode_records(
     count, base_timestamp = len(values), timestamps[0]
     columns: list[Iterable[bytes]]
     if timestamps.count(base_timestamp) == count:
+        if _MAX_ONE_BYTE_VARINT + 2 < count <= _MAX_TWO_BYTE_VARINT and keys.count(None) == count and not any(headers):
+            with suppress(TypeError):  # a value is null
+                return _encode_values(values)
         columns = [repeat(b"\0\0")]  # the attributes and the timestamp delta
     else:
         columns = [repeat(b"\0"), [_varint(timestamp - base_timestamp) for timestamp in timestamps]]
@@ -178,12 +189,38 @@ def encode_records(
     return b"".join(parts)
 
 
+def _encode_start(offset_delta_size: int, value_size: int) -> bytes:
+    """Return the previous record's header count, and the length, attributes and timestamp delta of a plain value."""
+    return b"\0%b\0\0" % encode_varint(4 + offset_delta_size + len(encode_varint(value_size)) + value_size)
+
+
+_FIRST_STARTS, _LATER_STARTS = _Cache(partial(_encode_start, 1)), _Cache(partial(_encode_start, 2))
+_NULL_KEY_AND_LENGTH = _Cache(lambda value_size: encode_varint(-1) + encode_varint(value_size))
+
+
+def _encode_values(values: Sequence[Any]) -> bytes:
+    """The fast path for values without keys, headers or timestamps, whose framing depends only on their size."""
+    sizes, split = list(map(len, values)), _MAX_ONE_BYTE_VARINT + 1
+    parts = [b"\0"] * (4 * len(sizes) + 1)
+    parts[0:-1:4] = itemgetter(*sizes[:split])(_FIRST_STARTS) + itemgetter(*sizes[split:])(_LATER_STARTS)
+    parts[1::4] = _list_offset_deltas(len(sizes).bit_length())[: len(sizes)]
+    parts[2::4] = itemgetter(*sizes)(_NULL_KEY_AND_LENGTH)
+    parts[3::4] = values
+    parts[0] = parts[0][1:]
+    return b"".join(parts)
+
+
+@cache
+def _list_offset_deltas(bits: int) -> list[bytes]:
+    return list(map(encode_varint, range(1 << bits)))
+
+
 def _encode_column(column: Sequence[Any]) -> tuple[Iterable[bytes], ...]:
     """Return columns whose concatenation is `_encode_bytes` of each item."""
-    null_count = column.count(None)
-    if not null_count:
-        return map(_varint, map(len, column)), column
-    return (repeat(_varint(-1)) if null_count == len(column) else map(_encode_bytes, column),)
+    try:
+        return map(_varint, list(map(len, column))), column
+    except TypeError:  # there is a null
+        return (repeat(_varint(-1)) if column.count(None) == len(column) else map(_encode_bytes, column),)
 
 
 def _encode_bytes(content: bytes | None) -> bytes:

@@ -556,6 +556,13 @@ _SYS_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 _SCHED_ATTR = struct.Struct("=IIQiIQQQ")  # size, policy, flags, nice, priority, runtime, deadline, period
 
 
+def resize_pipe(fd: int, size_bytes: int) -> None:
+    """Set the capacity of a pipe on Linux. Does nothing for other files, or if the user's limit is reached."""
+    if sys.platform == "linux" and hasattr(fcntl, "F_SETPIPE_SZ"):
+        with suppress(OSError):
+            fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, size_bytes)
+
+
 def set_parent_death_signal(signal_number: int) -> None:
     """Have Linux signal this process when the thread that spawned it exits. Does nothing on macOS."""
     if prctl := _linux_function("prctl"):

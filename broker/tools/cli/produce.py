@@ -26,6 +26,7 @@ from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from odradek import _platform
 from odradek._files import FileContentError, check_encoding
 from odradek._json import parse_json, parse_json_texts
 from odradek.broker.client.client import ClusterClient
@@ -77,7 +78,7 @@ MAX_LINE_BYTES = 64 << 20
 """Bounds memory use for input without line breaks. Valid records are much smaller."""
 
 ANY_PARTITION = -1
-READ_CHUNK_BYTES = 256 << 10
+READ_CHUNK_BYTES = 512 << 10
 LINGER_S = 0.01
 """How long records wait for more input, so that a pipe's short pauses do not drain the requests in flight."""
 DEFAULT_MAX_BLOCK_S = 10.0
@@ -387,7 +388,7 @@ def read_lines(read_chunk: Callable[[], bytes]) -> Iterator[list[bytes]]:
         follows_cr = chunk.endswith(b"\r")
         if b"\r" in text:
             text = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-        lines = text.split(b"\n")  # several times faster than splitlines
+        lines = text.split(b"\n")  # faster than splitlines
         rest = lines.pop()
         if lines and partial_line:
             lines[0], partial_line = bytes(partial_line + lines[0]), bytearray()
@@ -610,6 +611,7 @@ class StandardInput:
         self._is_interactive = os.isatty(self._descriptor) and sys.stdout.isatty()
         self._is_reading = False
         self.interrupt_count = 0
+        _platform.resize_pipe(self._descriptor, READ_CHUNK_BYTES)  # by default, a read gets only 64 KiB
 
     def read(self) -> bytes:
         """Return the available input, which is empty at its end. Raises KeyboardInterrupt after Ctrl-C."""
@@ -660,6 +662,8 @@ def _produce_from_stdin(
     producer: TopicProducer, target: TargetTopic, reader: MessageReader, options: Namespace, now_s: Callable[[], float]
 ) -> None:
     """Produce until end of input. Buffered records are flushed even after an error or the first Ctrl-C."""
+    # Freeing a large block raises glibc's trim threshold. Otherwise, each block's buffers are faulted in again.
+    bytes(16 * READ_CHUNK_BYTES)
     stdin = StandardInput()
     flush_at_s = None
     with ProgressBar("sending") as progress, progress.follow(lambda: producer.sent_count, stdin.is_prompting):

@@ -8,7 +8,6 @@ from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from odradek._files import read_text
@@ -132,7 +131,7 @@ def read_schema(path: str, schema_type: str | None = None, references: Sequence[
     from odradek.broker.schemas.client import parse_reference
     from odradek.protocol.stored.schema_registry import SchemaDefinition
 
-    if (schema_type := schema_type or TYPES_BY_SUFFIX.get(Path(path).suffix)) is None:
+    if (schema_type := schema_type or TYPES_BY_SUFFIX.get(os.path.splitext(path)[1])) is None:
         raise CommandError(f"{path}: the name of a schema file must end with one of {', '.join(TYPES_BY_SUFFIX)}")
     parsed = []
     for name, target in parse_key_values("--reference", references).items():
