@@ -77,7 +77,7 @@ def run(arguments: Sequence[str]) -> int:
             jobs=options.jobs,
             force=options.force,
         )
-        with ProgressBar("verifying", verifier.total_work) as progress:
+        with ProgressBar("verifying", verifier.total_work if sys.stderr.isatty() else None) as progress:
             report = verifier.run(progress.advance)
     except VerificationError as error:
         raise CommandError(str(error), status=EXIT_CANNOT_VERIFY) from error

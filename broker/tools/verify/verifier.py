@@ -12,7 +12,7 @@ import os.path
 import signal
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing
-from functools import cached_property
+from functools import cached_property, partial
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkProcess
 from pathlib import PurePath
@@ -45,6 +45,7 @@ from odradek.broker.tools.verify.findings import Finding, FindingCollector, Star
 from odradek.broker.tools.verify.log import LogChecker, LogFindings
 from odradek.broker.tools.verify.metadata import MetadataDirChecker, salvage_metadata
 from odradek.broker.tools.verify.startup import LoadOutcome, load_log, load_metadata, open_log_dirs
+from odradek.broker.tools.verify.unused import UnusedLogCache
 from odradek.config.builders import build_broker_config
 from odradek.config.resolver import ConfigResolver
 from odradek.protocol.uuids import format_uuid
@@ -65,7 +66,7 @@ from odradek.storage.types import TopicPartition
 
 _PROGRESS_INTERVAL_BYTES = 4 << 20
 """Number of bytes a worker reads between progress reports."""
-_WORK_PER_LOG = 512 << 10
+_WORK_PER_LOG = 256 << 10
 """Checking an empty log takes about as long as reading this many bytes."""
 
 LogResultAndFindings = tuple[LogCheckResult, list[Finding]]
@@ -86,8 +87,9 @@ def check_logs(
         WorkerDiedError: A worker process died.
     """
     if jobs <= 1 or len(contexts) <= 1:
+        unused_logs = UnusedLogCache(fs)
         for context in contexts:
-            yield _check_log(fs, context, on_progress)
+            yield unused_logs.check(context, partial(_check_log, fs, context, on_progress))
         return
     workers = _start_workers(fs, contexts, min(jobs, len(contexts)))
     try:
@@ -159,7 +161,7 @@ def _run_worker(
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     for other in inherited_pipes:
         other.close()
-    unreported_bytes = 0
+    unreported_bytes, unused_logs = 0, UnusedLogCache(fs)
 
     def on_progress(byte_count: int) -> None:
         nonlocal unreported_bytes
@@ -170,7 +172,8 @@ def _run_worker(
 
     try:
         while True:
-            outcome = _check_log(fs, contexts[pipe.recv()], on_progress)
+            context = contexts[pipe.recv()]
+            outcome = unused_logs.check(context, partial(_check_log, fs, context, on_progress))
             if unreported_bytes:
                 pipe.send(unreported_bytes)
                 unreported_bytes = 0

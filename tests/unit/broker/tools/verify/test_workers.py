@@ -6,12 +6,14 @@ import multiprocessing
 import os
 import signal
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from odradek.broker.tools.verify import verifier
 from odradek.broker.tools.verify.context import LogCheckContext, LogCheckResult
 from odradek.broker.tools.verify.verifier import WorkerDiedError, check_logs
+from odradek.storage.checkpoints.metadata_files import format_partition_metadata
 from odradek.storage.env import posix
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.types import TopicPartition
@@ -74,3 +76,22 @@ def test_preallocated_indexes_are_not_read(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(posix, "pread", lambda fd, size, position: sizes.append(size) or os.pread(fd, size, position))
     assert verifier.LogDirVerifier(PosixFileSystem(), [str(tmp_path)]).run().results[0].record_count == 1
     assert 0 < sum(sizes) < 1 << 20
+
+
+def test_equal_unused_logs_are_loaded_once_and_damaged_ones_separately(tmp_path: Path, monkeypatch) -> None:
+    contexts = []
+    for number in range(1, 9):
+        (directory := tmp_path / f"t{number}-0").mkdir()
+        topic_id = bytes([number]) * 16
+        (directory / "partition.metadata").write_bytes(format_partition_metadata(topic_id))
+        for suffix in (".log", ".index", ".timeindex"):
+            (directory / f"{0:020}{suffix}").touch()
+        contexts.append(LogCheckContext(TopicPartition(f"t{number}", 0), str(directory), topic_id=topic_id))
+    (tmp_path / "t3-0" / f"{0:020}.index").write_bytes(b"garbage")
+    (tmp_path / "t4-0" / f"{0:020}.timeindex").unlink()
+    contexts[4] = contexts[4]._replace(topic_id=bytes([99]) * 16)
+    fs = PosixFileSystem()
+    separate = [outcome for context in contexts for outcome in check_logs(fs, [context], 1, lambda count: None)]
+    monkeypatch.setattr(verifier, "load_log", load_log := Mock(wraps=verifier.load_log))
+    assert list(check_logs(fs, contexts, 1, lambda count: None)) == separate
+    assert load_log.call_count == 1 + sum(bool(findings) for _, findings in separate) == 4
