@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor  # noqa: TID251 - only the tools use this
 from functools import lru_cache
 from itertools import accumulate
 from typing import Any, cast
@@ -28,6 +29,8 @@ MAX_CACHED_SCHEMAS = 64
 MAX_ENCODED_BATCH = 4096
 MAX_CALL_BYTES, MAX_CALL_ITEMS = 1 << 20, 10_000
 """One call to decode ends with the payload that reaches either limit, to stay well within the limits of the process."""
+MIN_PARALLEL_ITEMS = 4000
+"""A second schema process decodes half of this many payloads or more. For fewer, it is not worth starting."""
 _SCHEMA_STATUSES = (403, 404, 422)
 """The HTTP errors that concern one schema, and not the whole registry."""
 
@@ -50,19 +53,22 @@ def _split_payloads(payloads: list[bytes]) -> Iterator[list[bytes]]:
 
 
 class SchemaCodec:
-    """A registry client, a cache of its schemas, and a schema process that starts on first use."""
+    """A registry client, a cache of its schemas, and schema processes that start on first use."""
 
     def __init__(self, transport: HttpTransport) -> None:
         async def send(request: RestRequest) -> RestResponse:
             return transport.send(request)
 
         self.client = RegistryClient(send)
-        self._process = SchemaProcess()
+        self._process, self._second_process = SchemaProcess(), SchemaProcess()
+        self._second_thread = ThreadPoolExecutor(1, "schema-decoder")
         self.get_source = lru_cache(MAX_CACHED_SCHEMAS)(self._load_source)
 
     def close(self) -> None:
-        """End the schema process."""
+        """End the schema processes."""
         self._process.close()
+        self._second_process.close()
+        self._second_thread.shutdown()
 
     def encode(
         self, schema_id: int, json_texts: Sequence[bytes], message_name: str = "", *, truncate_times: bool = False
@@ -105,11 +111,8 @@ class SchemaCodec:
                 payloads_by_id[item.schema_id][index] = item.payload
         results: dict[int, bytes | SchemaError] = {}
         for schema_id, payloads in payloads_by_id.items():  # each schema is needed once, so the caches do not thrash
-            decoded: list[bytes | SchemaError] = []
             try:
-                source = self.get_source(schema_id)
-                for chunk in _split_payloads(list(payloads.values())):
-                    decoded += self._decode_payloads(source, chunk)
+                decoded = self._decode_payloads(self.get_source(schema_id), list(payloads.values()))
             except SchemaProcessUnavailable:
                 raise
             except SchemaError as error:
@@ -124,10 +127,19 @@ class SchemaCodec:
         self._process.run(operations.decode, source, [])  # a schema that exceeds a limit is not retried per record
         return source
 
-    def _decode_payloads(self, source: SchemaSource, payloads: list[bytes]) -> Sequence[bytes | SchemaError]:
+    def _decode_payloads(self, source: SchemaSource, payloads: list[bytes]) -> list[bytes | SchemaError]:
+        if len(payloads) < MIN_PARALLEL_ITEMS:
+            return _decode_in(self._process, source, payloads)
+        middle = len(payloads) // 2
+        second_half = self._second_thread.submit(_decode_in, self._second_process, source, payloads[middle:])
+        return _decode_in(self._process, source, payloads[:middle]) + second_half.result()
+
+
+def _decode_in(process: SchemaProcess, source: SchemaSource, payloads: list[bytes]) -> list[bytes | SchemaError]:
+    results: list[bytes | SchemaError] = []
+    for chunk in _split_payloads(payloads):
         try:
-            return self._process.run(operations.decode, source, payloads)
+            results += process.run(operations.decode, source, chunk)
         except SchemaLimitExceeded as error:
-            if len(payloads) == 1:
-                return [error]
-        return [self._decode_payloads(source, [payload])[0] for payload in payloads]
+            results += [error] if len(chunk) == 1 else [_decode_in(process, source, [each])[0] for each in chunk]
+    return results

@@ -150,6 +150,17 @@ def test_group_continues_after_the_last_printed_match(broker: EmbeddedBroker, re
     assert broker.committed_offsets("search") == {(TOPIC, 0): records[-1].offset + 2}  # after the marker
 
 
+def test_two_schema_processes_keep_the_order(broker: EmbeddedBroker, monkeypatch: pytest.MonkeyPatch):
+    with SchemaRegistryClient({"url": broker.schema_registry_url}) as client:
+        prefix = client.register_schema("numbers", Schema('"int"', "AVRO")).to_bytes(5)
+    broker.create_topic("numbers", partitions=1)
+    broker.produce("numbers", *(NewRecord(prefix + bytes([2 * n])) for n in range(21)))
+    monkeypatch.setattr(blocking, "MIN_PARALLEL_ITEMS", 2)
+    monkeypatch.setattr(blocking, "MAX_CALL_BYTES", 4)
+    output = consume(broker, "--schema-registry", broker.schema_registry_url, topic="numbers")
+    assert output.split() == list(map(str, range(21)))
+
+
 def test_interleaved_schemas_are_each_loaded_once(broker: EmbeddedBroker, monkeypatch: pytest.MonkeyPatch):
     names = [f"f{index}" for index in range(150)]
     with SchemaRegistryClient({"url": broker.schema_registry_url}) as client:

@@ -77,15 +77,15 @@ class MessageFilter:
             return [(name.encode(errors="surrogateescape"), data or b"") for name, data in record.headers()]
 
         matches: list[bool] = []
-        find_mismatch = self._conditions.find_mismatch
+        find_mismatch, field, field_limit = self._conditions.find_mismatch, Mismatch.FIELD, Mismatch.FIELD_LIMIT
         for record, key, value in zip(batch.views, self._inspect(keys), self._inspect(values), strict=False):
             data = record.value() or b""
             mismatch = find_mismatch(record.key() or b"", data, list_headers, key, value)
             matches.append(mismatch is None)
-            if mismatch is Mismatch.FIELD_LIMIT:
+            if mismatch is field_limit:
                 self._warn(batch, len(matches) - 1, "its value is too large for this filter")
             elif (
-                mismatch is Mismatch.FIELD
+                mismatch is field
                 and not (value or data.startswith(b"{"))
                 and find_schema("value", data, record.headers())
                 and remove_schema_id(data)[:1] != b"{"
