@@ -111,7 +111,8 @@ class Expression:
         if is_prefixed and not any(name.partition(".")[0] == "value" for name in document):
             document = document | {"value": document}
         try:
-            return interpreter.charge_size(interpreter.visit(self._tree, document))
+            result = interpreter.visit(self._tree, document)
+            return result if type(result) is bool else interpreter.charge_size(result)
         except RecursionError:
             raise WorkLimitExceeded from None
 
@@ -267,6 +268,9 @@ class _Interpreter(TreeInterpreter):
 
     def visit_field(self, node: Any, value: Any) -> Any:
         """Also look into each element of an array, and into names that contain periods."""
+        if type(value) is dict and (name := node["value"]) in value:
+            self._was_field_missing = False
+            return value[name]
         if isinstance(value, list):
             if node["value"].isdecimal():
                 return self.visit({"type": "index", "value": int(node["value"])}, value)
@@ -278,9 +282,6 @@ class _Interpreter(TreeInterpreter):
             self._was_field_missing = not found
             return found or None
         members = value if isinstance(value, dict) else {}
-        self._was_field_missing = node["value"] not in members
-        if not self._was_field_missing:
-            return members[node["value"]]
         self._charge(len(members))
         prefix = node["value"] + "."
         nested = {name.removeprefix(prefix): item for name, item in members.items() if name.startswith(prefix)}
@@ -290,20 +291,22 @@ class _Interpreter(TreeInterpreter):
     def visit_comparator(self, node: Any, value: Any) -> bool:
         """Return whether the left operand, or one of its elements, satisfies the comparison."""
         operator, (left_node, right_node) = node["value"], node["children"]
-        left = self.charge_size(self.visit(left_node, value))
+        if type(left := self.visit(left_node, value)) in _SIZED_TYPES:
+            self.charge_size(left)
         if left is None and self._was_field_missing and _is_null(right_node):
             return False
         if prepared := node.get("operands"):
             rights, steps = prepared
-            self._charge(steps)
+            self.remaining_steps -= steps  # `visit` checks the limit afterwards
         else:
             rights = self.evaluate_operands(right_node, value)
-        lefts = (left, *left) if isinstance(left, list) else (left,)
+        lefts = (left, *left) if type(left) is list else (left,)
+        is_negated: bool = operator == "ne"
         for right in rights if operator in ("eq", "ne") else rights[-1:]:
             for item in lefts:
-                if self._compare("eq" if operator == "ne" else operator, item, right):
-                    return bool(operator != "ne")
-        return bool(operator == "ne")
+                if self._compare("eq" if is_negated else operator, item, right):
+                    return not is_negated
+        return is_negated
 
     def evaluate_operands(self, node: Any, value: Any) -> list[_Operand]:
         """Return the readings of the right operand of a comparison."""
@@ -324,7 +327,7 @@ class _Interpreter(TreeInterpreter):
         """Compare times and numbers in strings by value. Decimals and Protobuf's 64-bit integers are strings."""
         self._charge(1)
         right, right_us, right_number, rounded = operand
-        are_strings = isinstance(left, str) and isinstance(right, str)
+        are_strings = type(left) is str and type(right) is str
         if right_us is not None and (left_us := _to_time_us(left, is_time=True)) is not None:
             self._charge(4)
             unit_us = DAY_US if len(right) == len("2026-01-31") else 1

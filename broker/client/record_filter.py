@@ -197,7 +197,7 @@ class ContentFilter:
             result = self.field.evaluate(document, MAX_INLINE_STEPS + (0 if is_inline else len(data)))
         except WorkLimitExceeded:
             return None
-        return is_true(result)
+        return result if type(result) is bool else is_true(result)
 
     def _may_have_operand(self, data: bytes) -> bool:
         """Return False if a filter such as `id=42` cannot match, which is much faster than parsing the data."""
@@ -251,7 +251,7 @@ def parse_binary_key(key_type: str, text: str) -> bytes:
 
 def _parse(data: bytes) -> Any:
     """Like `_DECODER.decode`, whose own handling of white space takes a fifth of the time for a small record."""
-    text = (remove_schema_id(data) if data.startswith(b"\0") else data).strip(b" \t\r\n").decode()
+    text = (remove_schema_id(data) if data and not data[0] else data).strip(b" \t\r\n").decode()
     document, end = _DECODER.raw_decode(text)
     if end < len(text):
         raise ValueError("extra data")
@@ -264,7 +264,7 @@ def _read_document(data: bytes) -> Any:
         document = _parse(data)
     except (ValueError, RecursionError):
         return None
-    is_envelope = isinstance(document, dict) and len(document) == 2 and document.keys() == {"schema", "payload"}
+    is_envelope = type(document) is dict and len(document) == 2 and document.keys() == {"schema", "payload"}
     return document | document["payload"] if is_envelope and isinstance(document["payload"], dict) else document
 
 

@@ -86,7 +86,7 @@ class MessageFilter:
                 self._warn(batch, len(matches) - 1, "its value is too large for this filter")
             elif (
                 mismatch is field
-                and not (value or data.startswith(b"{"))
+                and not (value or data[:1] == b"{")
                 and find_schema("value", data, record.headers())
                 and remove_schema_id(data)[:1] != b"{"
             ):
