@@ -40,6 +40,9 @@ SUITES = {
     "ratios": Suite("ratios", "throughput relative to the recorded ratios (1 minute)", rounds=5, is_pinned=True),
     "compare": Suite("compare", "this checkout against another one (4 minutes)", rounds=7, is_pinned=True),
     "journal": Suite("journal", "the cost of the journal (3 minutes)", "loadgen", rounds=3),
+    "small-batches": Suite(
+        "small_batches", "small batches against a baseline and Apache Kafka (7 minutes)", "jvm loadgen", rounds=3
+    ),
     "backup": Suite("backup", "a backup against tar on a stopped copy (5 minutes, 15 GB)", rounds=3),
     "interfaces": Suite("interfaces.suite", "the tools against kcat and other peers (10 minutes)", rounds=3),
     "scheduled": Suite("scheduled.suite", "scheduled delivery", is_pinned=True),
