@@ -24,7 +24,7 @@ from odradek.broker.coordinator.transaction.state import (
 )
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.batch import NO_PRODUCER_ID
-from odradek.protocol.records.view import read_int64
+from odradek.protocol.records.varint import read_int64
 from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition

@@ -45,6 +45,8 @@ TOPIC_FIELDS = ("name", "topic", "topic_name", "topic_id")
 """In a response struct that has or contains an error code, these fields identify a topic."""
 _INTEGER_FORMATS = ("b", "h", "l", "q")
 MAX_COPIED_BYTES = 4096
+"""Per array element. Up to this size, copying a message with records costs less than reading its fields in place."""
+MAX_COPIED_MESSAGE_BYTES = 4 * 1024 * 1024
 MAX_FREE_STRING_BYTES = 255
 """In a message with records, longer strings, which cannot be topic names, count as several elements."""
 
@@ -255,6 +257,9 @@ class DecoderGenerator(Generator):
             self._emit(f"{target} = list(unpack_from(f'>{{size}}{layout}', b, p))")
             self._emit(f"p += size * {calcsize('>' + layout)}")
             return
+        if self._reads_in_place and RECORDS in nested_types(element):
+            limit = f"n <= {MAX_COPIED_MESSAGE_BYTES} and n <= size * {MAX_COPIED_BYTES}"
+            self._emit(f"if b is data and {limit}: b = data.tobytes()")
         items, item, left = self._variable("list[Any]", "[]"), self._variable(), self._variable("i64", "size")
         with self._block(f"while {left}:"):
             self._read(element, item)

@@ -4,15 +4,19 @@ The layout is that of Kafka's DefaultRecordBatch. The CRC does not cover the bas
 leader can assign them without recomputing it. Changing the attributes or the max timestamp requires a new CRC.
 """
 
-from collections.abc import Callable, Iterator
-from enum import IntEnum
-from functools import partial
-from struct import Struct
-from typing import Any, Final, NamedTuple
+from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
+from enum import IntEnum
+from operator import attrgetter
+from struct import Struct
+from typing import Final, NamedTuple, final
+
+from odradek._compiled import mypyc_attr
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch
+from odradek.protocol.records.varint import read_int32, read_int64
 
 HEADER_SIZE: Final = 61
 LOG_OVERHEAD: Final = 12
@@ -66,22 +70,67 @@ class TimestampType(IntEnum):
     LOG_APPEND_TIME = 1
 
 
-class BatchHeader(NamedTuple):
-    """The 61-byte header of a v2 record batch."""
+_FIELD_NAMES: Final = (
+    *("base_offset", "batch_length", "partition_leader_epoch", "magic", "crc", "attributes", "last_offset_delta"),
+    *("base_timestamp", "max_timestamp", "producer_id", "producer_epoch", "base_sequence", "record_count"),
+)
 
-    base_offset: int
-    batch_length: int
-    partition_leader_epoch: int
-    magic: int
-    crc: int
-    attributes: int
-    last_offset_delta: int
-    base_timestamp: int
-    max_timestamp: int
-    producer_id: int
-    producer_epoch: int
-    base_sequence: int
-    record_count: int
+
+@final
+@mypyc_attr(acyclic=True)
+class BatchHeader:
+    """The 61-byte header of a v2 record batch, which must not be modified. Iterating yields the fields of HEADER.
+
+    Unlike a named tuple, a compiled class stores its integers inline, which makes it several times cheaper to create.
+    """
+
+    def __init__(
+        self,
+        base_offset: int,
+        batch_length: int,
+        partition_leader_epoch: int,
+        magic: int,
+        crc: int,
+        attributes: int,
+        last_offset_delta: int,
+        base_timestamp: int,
+        max_timestamp: int,
+        producer_id: int,
+        producer_epoch: int,
+        base_sequence: int,
+        record_count: int,
+    ) -> None:
+        self.base_offset = base_offset
+        self.batch_length = batch_length
+        self.partition_leader_epoch = partition_leader_epoch
+        self.magic = magic
+        self.crc = crc
+        self.attributes = attributes
+        self.last_offset_delta = last_offset_delta
+        self.base_timestamp = base_timestamp
+        self.max_timestamp = max_timestamp
+        self.producer_id = producer_id
+        self.producer_epoch = producer_epoch
+        self.base_sequence = base_sequence
+        self.record_count = record_count
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(_get_fields(self))
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, BatchHeader) and list(self) == list(other)
+
+    def __hash__(self) -> int:
+        return hash(_get_fields(self))
+
+    def __repr__(self) -> str:
+        return f"BatchHeader{_get_fields(self)}"
+
+    def _replace(self, **changes: int) -> BatchHeader:
+        """Return a copy with some fields changed, like a named tuple."""
+        fields = [changes.pop(name, value) for name, value in zip(_FIELD_NAMES, _get_fields(self), strict=True)]
+        assert not changes, changes
+        return header_from_fields(fields)
 
     @property
     def size_bytes(self) -> int:
@@ -131,10 +180,38 @@ class BatchHeader(NamedTuple):
         return (self.base_sequence + self.last_offset_delta) & MAX_SEQUENCE
 
 
-_new_tuple: Final[Any] = tuple.__new__
+_get_fields: Final[Callable[[BatchHeader], tuple[int, ...]]] = attrgetter(*_FIELD_NAMES)
 
-header_from_fields: Final[Callable[[tuple[int, ...]], BatchHeader]] = partial(_new_tuple, BatchHeader)
-"""Creates a BatchHeader from a tuple unpacked with HEADER, bypassing the slower constructor. Validates nothing."""
+
+def to_bytes(data: Buffer) -> bytes:
+    """Return `bytes(data)`, which compiled code would look up and call as a generic function."""
+    if isinstance(data, bytes):
+        return data
+    return bytes(data) if isinstance(data, bytearray) else data.tobytes()
+
+
+def header_from_fields(fields: Sequence[int]) -> BatchHeader:
+    """Create a header from the fields that HEADER has unpacked. Validates nothing."""
+    return BatchHeader(*fields)
+
+
+def read_header(data: bytes) -> BatchHeader:
+    """Decode the first HEADER_SIZE bytes without validating them. When compiled, this is faster than HEADER."""
+    return BatchHeader(
+        read_int64(data, 0),
+        read_int32(data, 8),
+        read_int32(data, _LEADER_EPOCH_OFFSET),
+        read_int32(data, MAGIC_OFFSET) >> 24,
+        read_int32(data, CRC_OFFSET) & 0xFFFFFFFF,
+        read_int32(data, _ATTRIBUTES_OFFSET) >> 16,
+        read_int32(data, 23),
+        read_int64(data, 27),
+        read_int64(data, _MAX_TIMESTAMP_OFFSET),
+        read_int64(data, 43),
+        read_int32(data, 51) >> 16,
+        read_int32(data, 53),
+        read_int32(data, 57),
+    )
 
 
 def parse_header(buffer: Buffer, position: int = 0) -> BatchHeader:

@@ -132,7 +132,7 @@ def assemble_batch(header: BatchHeader, payload: bytes | bytearray | memoryview)
     Returns:
         The complete batch in a new buffer.
     """
-    batch = bytearray(HEADER.pack(header.base_offset, HEADER_SIZE + len(payload) - LOG_OVERHEAD, *header[2:]))
+    batch = bytearray(HEADER.pack(header.base_offset, HEADER_SIZE + len(payload) - LOG_OVERHEAD, *list(header)[2:]))
     view = memoryview(payload)
     for start in range(0, len(view), _COPY_CHUNK_BYTES):  # one large copy would hold the GIL throughout
         batch += view[start : start + _COPY_CHUNK_BYTES]

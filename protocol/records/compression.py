@@ -9,6 +9,8 @@ Every decoder enforces the caller's size limit to guard against decompression bo
 imported on first use, which saves about 10% of startup time.
 """
 
+from __future__ import annotations
+
 import threading
 import time
 import zlib
@@ -18,10 +20,15 @@ from functools import cache
 from importlib import import_module
 from io import BytesIO
 from struct import Struct
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from odradek._compiled import mypyc_attr
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InlineLimitExceeded, PoolLimitExceeded
+from odradek.protocol.records.varint import read_byte
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 MAX_DECOMPRESSED_BYTES = 64 * 1024 * 1024
 """Default limit on a batch's decompressed size: well above real batches and well below host memory."""
@@ -52,18 +59,20 @@ _XERIAL_BLOCK_SIZE: Final = 32 * 1024
 _LZ4_FAST_LEVEL: Final = 9
 """Kafka's default level, which selects the fast compressor in Java. Other levels select LZ4 HC."""
 _LZ4_LOWEST_HC_LEVEL: Final = 3
-_LZ4_MAGIC: Final = b"\x04\x22\x4d\x18"
+_LZ4_MAGIC: Final = 0x184D2204
 _LZ4_MAX_RATIO: Final = 255
 _LZ4_MIN_HEADER_SIZE: Final = 7
 _LZ4_FLAGS_MASK: Final = 0xE3  # version, block independence, reserved bit, dictionary
 _LZ4_REQUIRED_FLAGS: Final = 0x60  # version 1, independent blocks
 _LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS: Final = 0x8F  # every bit but the block size id
 _LZ4_HAS_CONTENT_SIZE: Final = 0x08
-_LZ4_GO_HEADER: Final = _LZ4_MAGIC + b"\x64\x70\xb9"
-"""The frame header that Go clients write: blocks of up to 4 MiB, and a content checksum."""
-_LZ4_SINGLE_BLOCK_PREFIX: Final = Struct("<7sI")  # frame header, block size
-_LZ4_SINGLE_BLOCK_SUFFIX: Final = Struct("<II")  # end mark, content checksum
-_LZ4_SINGLE_BLOCK_OVERHEAD: Final = _LZ4_SINGLE_BLOCK_PREFIX.size + _LZ4_SINGLE_BLOCK_SUFFIX.size
+_LZ4_HAS_CONTENT_CHECKSUM: Final = 0x04
+_LZ4_PLAIN_DESCRIPTORS: Final = frozenset(
+    (0x604082, 0x6050FB, 0x606051, 0x607073, 0x6440A7, 0x645008, 0x646085, 0x6470B9)
+)
+"""The flags, block size id and checksum of each valid frame header without block checksums and a content size."""
+_LZ4_WORD_SIZE: Final = 4  # of a block size, the end mark and a checksum
+_LZ4_UNCOMPRESSED_BLOCK: Final = 1 << 31
 
 _GZIP_INPUT_CHUNK_SIZE: Final = 64 * 1024
 """Input is fed in chunks because zlib copies all unused input at the end of every gzip member."""
@@ -152,12 +161,13 @@ def decompress(
         max_size = min(max_size, _CHUNK_SIZE + _MAX_POOLED_RATIO * len(data), _MAX_POOLED_BYTES)
     output = _Output(max_size, inline, pooled and not inline)
     try:
-        implementation.decode(data if isinstance(data, memoryview) else memoryview(data), output)
+        implementation.decode(data, output)
         return output.getvalue()
     finally:
         output.clear()  # a traceback must not keep the data alive
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class _Output:
     """Collects a decoder's output and enforces its limits. A single chunk is not copied."""
 
@@ -219,7 +229,7 @@ def _compress_none(data: Buffer, level: int | None) -> bytes:
     return bytes(data)
 
 
-def _decompress_none(data: memoryview, output: _Output) -> None:
+def _decompress_none(data: Buffer, output: _Output) -> None:
     output.write(bytes(data))
 
 
@@ -228,8 +238,8 @@ def _compress_gzip(data: Buffer, level: int | None) -> bytes:
     return encoder.compress(data) + encoder.flush()
 
 
-def _decompress_gzip(data: memoryview, output: _Output) -> None:
-    zlib_ng = _library("zlib_ng.zlib_ng")
+def _decompress_gzip(payload: Buffer, output: _Output) -> None:
+    data, zlib_ng = memoryview(payload), _library("zlib_ng.zlib_ng")
     if output.inline:
         output.declare(int.from_bytes(data[-4:], "little"))  # the last member's declared size
     position, end = 0, len(data)
@@ -263,8 +273,8 @@ def _compress_snappy(data: Buffer, level: int | None) -> bytes:
     return bytes(out)
 
 
-def _decompress_snappy(data: memoryview, output: _Output) -> None:
-    blocks: Iterable[memoryview] = _iter_snappy_blocks(data, output)
+def _decompress_snappy(data: Buffer, output: _Output) -> None:
+    blocks: Iterable[memoryview] = _iter_snappy_blocks(memoryview(data), output)
     if output.inline:
         blocks = list(blocks)  # check all declared sizes before doing any work
     snappy = _library("snappy")
@@ -332,35 +342,53 @@ def _compress_lz4(data: Buffer, level: int | None) -> bytes:
     return frame
 
 
-def _decompress_lz4(data: memoryview, output: _Output) -> None:
-    header = data[:_LZ4_MIN_HEADER_SIZE].tobytes()
-    if len(header) < _LZ4_MIN_HEADER_SIZE or not header.startswith(_LZ4_MAGIC):
+def _decompress_lz4(data: Buffer, output: _Output) -> None:
+    if len(data) < _LZ4_MIN_HEADER_SIZE or _read_uint32_le(data, 0) != _LZ4_MAGIC:
         raise CorruptBatch("lz4 payload does not begin with a frame")
-    if header[4] & _LZ4_FLAGS_MASK != _LZ4_REQUIRED_FLAGS or header[5] & _LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS:
+    flags, block_descriptor = read_byte(data, 4), read_byte(data, 5)
+    if flags & _LZ4_FLAGS_MASK != _LZ4_REQUIRED_FLAGS or block_descriptor & _LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS:
         raise CorruptBatch("lz4 frame needs version 1, independent blocks, no dictionary and clear reserved bits")
-    content = _try_decompress_lz4_block(data, output.next_chunk_size()) if header == _LZ4_GO_HEADER else None
+    content = None
+    if flags << 16 | block_descriptor << 8 | read_byte(data, 6) in _LZ4_PLAIN_DESCRIPTORS:
+        max_block_size = 256 << 2 * (block_descriptor >> 4)
+        has_checksum = flags & _LZ4_HAS_CONTENT_CHECKSUM != 0
+        content = _try_decompress_lz4_block(data, min(output.next_chunk_size(), int(max_block_size)), has_checksum)
     if content is None:
-        _decompress_lz4_frame(data, output)
+        _decompress_lz4_frame(memoryview(data), output)
     else:
         output.write(content)
 
 
-def _try_decompress_lz4_block(frame: memoryview, max_size: int) -> bytes | None:
-    """Return the content of a valid frame that has one compressed block and a content checksum, otherwise None.
+def _try_decompress_lz4_block(frame: Buffer, max_size: int, has_checksum: bool) -> bytes | None:
+    """Return the content of a valid frame that has one block, otherwise None.
 
-    The block decoder and xxhash together are a third faster than the frame decoder, which also reports all errors.
+    The block decoder is much faster for small batches than the frame decoder, which also reports all errors.
     """
-    size = len(frame) - _LZ4_SINGLE_BLOCK_OVERHEAD
-    if not 0 < size <= _CHUNK_SIZE or _LZ4_SINGLE_BLOCK_PREFIX.unpack_from(frame)[1] != size:
+    start = _LZ4_MIN_HEADER_SIZE + _LZ4_WORD_SIZE
+    end = len(frame) - _LZ4_WORD_SIZE * (2 if has_checksum else 1)
+    size = end - start
+    if not 0 < size <= max_size or _read_uint32_le(frame, end):
         return None
-    lz4 = _library("lz4.block")
-    end = len(frame) - _LZ4_SINGLE_BLOCK_SUFFIX.size
-    try:
-        content: bytes = lz4.decompress(frame[end - size : end], min(max_size, _LZ4_MAX_RATIO * size))
-    except lz4.LZ4BlockError:  # corrupt, or larger than max_size
+    block_header: int = _read_uint32_le(frame, _LZ4_MIN_HEADER_SIZE)
+    block = frame[start:end] if isinstance(frame, bytes) else memoryview(frame)[start:end]
+    if block_header == size | _LZ4_UNCOMPRESSED_BLOCK:
+        content = bytes(block)
+    elif block_header == size:
+        lz4 = _library("lz4.block")
+        try:
+            content = lz4.decompress(block, min(max_size, _LZ4_MAX_RATIO * size))
+        except lz4.LZ4BlockError:  # corrupt, or larger than max_size
+            return None
+    else:
         return None
-    is_valid = _LZ4_SINGLE_BLOCK_SUFFIX.unpack_from(frame, end) == (0, _library("xxhash").xxh32_intdigest(content))
-    return content if is_valid else None
+    if has_checksum and _library("xxhash").xxh32_intdigest(content) != _read_uint32_le(frame, end + _LZ4_WORD_SIZE):
+        return None
+    return content
+
+
+def _read_uint32_le(data: Buffer, position: i64) -> i64:
+    low = read_byte(data, position) | read_byte(data, position + 1) << 8
+    return low | read_byte(data, position + 2) << 16 | read_byte(data, position + 3) << 24
 
 
 def _decompress_lz4_frame(data: memoryview, output: _Output) -> None:
@@ -396,7 +424,7 @@ def fix_lz4_header_checksum(data: Buffer) -> bytes:
         A corrected copy, or an unchanged copy if `data` is not an LZ4 frame.
     """
     frame = bytearray(data)
-    if len(frame) >= _LZ4_MIN_HEADER_SIZE and frame[:4] == _LZ4_MAGIC:
+    if len(frame) >= _LZ4_MIN_HEADER_SIZE and _read_uint32_le(frame, 0) == _LZ4_MAGIC:
         checksum_position = 6 + (8 if frame[4] & _LZ4_HAS_CONTENT_SIZE else 0)
         if checksum_position < len(frame):
             frame[checksum_position] = _library("xxhash").xxh32_intdigest(frame[4:checksum_position]) >> 8 & 0xFF
@@ -408,8 +436,8 @@ def _compress_zstd(data: Buffer, level: int | None) -> bytes:
     return frame
 
 
-def _decompress_zstd(data: memoryview, output: _Output) -> None:
-    zstandard = _library("zstandard")
+def _decompress_zstd(payload: Buffer, output: _Output) -> None:
+    data, zstandard = memoryview(payload), _library("zstandard")
     context = getattr(_contexts, "zstd", None)
     if context is None:
         context = _contexts.zstd = zstandard.ZstdDecompressor()
@@ -479,7 +507,7 @@ class _Codec:
     def __init__(
         self,
         encode: Callable[[Buffer, int | None], bytes],
-        decode: Callable[[memoryview, _Output], None],
+        decode: Callable[[Buffer, _Output], None],
         *,
         inline_input_kib: int,
         inline_output_kib: int,

@@ -143,24 +143,3 @@ def view_records(data: bytes, record_count: i64, position: i64, end: i64) -> Ite
         position = record.end
     if position != end:
         raise InvalidBatch(f"{end - position} bytes follow the last record")
-
-
-def read_int32(data: bytes, position: i64) -> i64:
-    """Read a big-endian int32. When compiled, this is about ten times faster than `struct`.
-
-    Args:
-        position: Position of the first byte, not negative.
-
-    Raises:
-        IndexError: The buffer ends inside the integer.
-    """
-    first: i64 = data[position]
-    second: i64 = data[position + 1]
-    third: i64 = data[position + 2]
-    fourth: i64 = data[position + 3]
-    return ((first ^ 0x80) << 24 | second << 16 | third << 8 | fourth) - 0x80000000
-
-
-def read_int64(data: bytes, position: i64) -> i64:
-    """Read a big-endian int64. See `read_int32` for the arguments."""
-    return read_int32(data, position) * 0x100000000 + (read_int32(data, position + 4) & 0xFFFFFFFF)

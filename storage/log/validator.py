@@ -1,7 +1,7 @@
 """Validation and conversion of batches appended by the leader.
 
-`validate` uses no shared state and may run in any thread. A batch that is stored unchanged costs one header decode, one
-CRC and one record scan, with no per-record allocation.
+`validate` may run in any thread. A batch that is stored unchanged costs one header decode, one CRC and one record scan,
+with no per-record allocation.
 
 The checks run in Kafka's order, which determines the error for a batch with several problems:
 
@@ -22,6 +22,7 @@ Source: Kafka's UnifiedLog.analyzeAndValidateRecords, LogValidator; KIP-467 for 
 import time
 from typing import Final, NoReturn
 
+from odradek._compiled import mypyc_attr
 from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import (
@@ -40,6 +41,8 @@ from odradek.protocol.records.batch import (
     BatchHeader,
     header_from_fields,
     patch_timestamps,
+    read_header,
+    to_bytes,
 )
 from odradek.protocol.records.builder import assemble_batch
 from odradek.protocol.records.compression import CompressionType, compress, decompress
@@ -73,6 +76,9 @@ from odradek.storage.types import AppendOrigin
 UNRESTRICTED_PRODUCE_VERSION: Final = 99
 _MIN_ZSTD_PRODUCE_VERSION: Final = 7
 _MAX_INT64: Final = (1 << 63) - 1
+_MAX_NATIVE_INT: Final = (1 << 62) - 1  # compiled code compares larger integers as objects
+_MAX_CACHED_RULES: Final = 4096
+_PRODUCER_CODEC: Final = -1
 _TIMESTAMP_OVERFLOW_MESSAGE: Final = "A record timestamp does not fit 64 bits"
 _MAX_INLINE_BYTES: Final = 2 * 1024 * 1024
 _MAX_INLINE_SLOW_PATH_BYTES: Final = 4096
@@ -92,12 +98,14 @@ _CODECS: Final = {
 }
 _unpack_header: Final = HEADER.unpack_from
 _LENGTH_OFFSET: Final = 8
-_CRC_DATA: Final = slice(CRC_DATA_START, None)
+_MAX_COPIED_BYTES: Final = 4096
+"""A copy of a smaller batch is cheaper than views of it, because compiled code reads `bytes` directly."""
 _CLIENT: Final = AppendOrigin.CLIENT
 _UNCHECKED_ORIGINS: Final = frozenset((AppendOrigin.RAFT, AppendOrigin.REPLICATION))
 _ZSTD: Final = int(CompressionType.ZSTD)  # members of an enum are slow to look up and compare
 
 
+@mypyc_attr(acyclic=True)
 class ValidatedBatch:
     """A valid batch.
 
@@ -107,14 +115,48 @@ class ValidatedBatch:
 
     Attributes:
         unverified_ids: If the topic validates schemas, the ids that the caller has yet to look up in the registry.
+        time_ms: The time of the validation, or 0 if it is unknown. It saves the append from reading the clock again.
     """
 
-    __slots__ = ("buffer", "header", "unverified_ids")
+    __slots__ = ("buffer", "header", "time_ms", "unverified_ids")
 
     def __init__(self, header: BatchHeader, buffer: bytearray | None) -> None:
         self.header = header
         self.buffer = buffer
         self.unverified_ids: list[SchemaIds] | None = None
+        self.time_ms = 0
+
+
+@mypyc_attr(acyclic=True)
+class _Rules:
+    """The settings that every validation reads, which compiled code reads several times faster than a LogConfig."""
+
+    def __init__(self, config: LogConfig) -> None:
+        self.config = config  # keeps the key in `_rules_by_config_id` unique
+        self.max_message_bytes = config.max_message_bytes
+        self.target_codec = get_target_codec(config, _PRODUCER_CODEC)
+        self.max_decompressed_size = config.max_decompressed_size
+        self.max_record_bytes = config.max_decompressed_message_bytes
+        self.has_record_limit = self.max_record_bytes < NO_DECOMPRESSED_LIMIT
+        self.validates_keys = config.key_schema_validation
+        self.validates_values = config.value_schema_validation
+        self.is_compact = config.is_compact
+        self.is_log_append_time = config.is_log_append_time
+        # Beyond these limits, each timestamp is checked against the config.
+        self.max_age_ms = min(config.message_timestamp_before_max_ms, _MAX_NATIVE_INT)
+        self.max_lead_ms = min(config.message_timestamp_after_max_ms, _MAX_NATIVE_INT)
+
+
+_rules_by_config_id: Final[dict[int, _Rules]] = {}
+
+
+def _get_rules(config: LogConfig) -> _Rules:
+    rules = _rules_by_config_id.get(id(config))
+    if rules is None:
+        if len(_rules_by_config_id) >= _MAX_CACHED_RULES:
+            _rules_by_config_id.clear()
+        rules = _rules_by_config_id[id(config)] = _Rules(config)
+    return rules
 
 
 def validate(
@@ -154,7 +196,9 @@ def validate(
     size = len(records)
     if size < HEADER_SIZE:
         _reject_partial_header(records)
-    header = header_from_fields(_unpack_header(records))
+    rules = _get_rules(config)
+    head = to_bytes(records if size <= _MAX_COPIED_BYTES else records[:HEADER_SIZE])
+    header = read_header(head)
     if header.magic != MAGIC_V2 or header.batch_length + LOG_OVERHEAD != size:
         _reject_framing(header.magic, header.batch_length, size)
     attributes, base_timestamp, count = header.attributes, header.base_timestamp, header.record_count
@@ -164,30 +208,29 @@ def validate(
     is_client = origin is _CLIENT
     if header.base_offset and is_client:
         raise InvalidRecord(f"The base offset of a produced batch should be 0, but it is {header.base_offset}")
-    if size > config.max_message_bytes and (
-        is_client or not (origin in _UNCHECKED_ORIGINS or attributes & CONTROL_BIT)
-    ):
+    if size > rules.max_message_bytes and (is_client or not (origin in _UNCHECKED_ORIGINS or attributes & CONTROL_BIT)):
         raise RecordTooLarge(size, config.max_message_bytes)
-    target_codec = codec if attributes & CONTROL_BIT else get_target_codec(config, codec)
+    target_codec = codec if attributes & CONTROL_BIT or rules.target_codec == _PRODUCER_CODEC else rules.target_codec
     max_inline_bytes = _MAX_INLINE_BYTES
     if target_codec != codec:
         is_slow = target_codec == _ZSTD and config.compression_zstd_level > _MAX_INLINE_ZSTD_LEVEL
         max_inline_bytes = 0 if is_slow else _MAX_INLINE_SLOW_PATH_BYTES
     if inline and (size > max_inline_bytes or count > MAX_INLINE_ITEMS):
         raise InlineLimitExceeded
-    view = memoryview(records) if isinstance(records, (bytes, bytearray)) else records
-    if crc32c(view[_CRC_DATA], 0, 0 if inline else -1) != header.crc:
+    data: Buffer = head if len(head) == size else memoryview(records)
+    if crc32c(_skip(data, CRC_DATA_START), 0, 0 if inline else -1) != header.crc:
         raise ChecksumMismatch(f"Record batch is corrupt: its CRC does not match the stored one {header.crc:#010x}")
     if not is_client and origin in _UNCHECKED_ORIGINS:
         return ValidatedBatch(header, None)
     _check_header(header, is_client)
 
-    data = _decompress_records(codec, view[HEADER_SIZE:], header, config, inline, pooled) if codec else records
+    if codec:
+        data = _decompress_records(codec, _skip(data, HEADER_SIZE), header, rules, inline, pooled)
     if inline and len(data) > max_inline_bytes:
         raise InlineLimitExceeded
     records_start = 0 if codec else HEADER_SIZE
-    key_ids = SchemaIds("key") if config.key_schema_validation and is_client else None
-    value_ids = SchemaIds("value") if config.value_schema_validation and is_client else None
+    key_ids = SchemaIds("key") if rules.validates_keys and is_client else None
+    value_ids = SchemaIds("value") if rules.validates_values and is_client else None
     try:
         min_timestamp_delta, max_timestamp_delta, first_null_key_index = scan_records(
             data, count, records_start, inline, key_ids, value_ids
@@ -197,10 +240,9 @@ def validate(
     schema_ids = None
     if key_ids is not None or value_ids is not None:
         schema_ids = [_check_schema_ids(ids) for ids in [key_ids, value_ids] if ids is not None]
-    may_lack_keys = first_null_key_index >= 0 and "compact" in config.cleanup_policy  # cheaper than `is_compact`
-    if may_lack_keys and config.is_compact and not attributes & CONTROL_BIT:
+    if first_null_key_index >= 0 and rules.is_compact and not attributes & CONTROL_BIT:
         _reject_records(header, data, records_start, config, now_ms, inline)
-    if config.message_timestamp_type == "CreateTime" or not config.is_log_append_time:  # the first test is cheaper
+    if not rules.is_log_append_time:
         # In a batch flagged LogAppendTime, the header's max timestamp applies to every record. A topic with scheduled
         # delivery, where timestamps are delivery times, ignores the flag.
         if attributes & LOG_APPEND_TIME_BIT and not config.is_scheduled:
@@ -212,13 +254,13 @@ def validate(
                 raise InvalidTimestamp("A record timestamp is out of range", [])
         latest_timestamp = base_timestamp + max_timestamp_delta
         if (
-            now_ms - base_timestamp - min_timestamp_delta > config.message_timestamp_before_max_ms
-            or latest_timestamp - now_ms > config.message_timestamp_after_max_ms
+            now_ms - base_timestamp - min_timestamp_delta > rules.max_age_ms
+            or latest_timestamp - now_ms > rules.max_lead_ms
             or (attributes & LOG_APPEND_TIME_BIT and latest_timestamp == NO_TIMESTAMP)
         ):
             _check_timestamps(header, data, records_start, config, now_ms, inline, base_timestamp + min_timestamp_delta)
         max_timestamp = latest_timestamp if latest_timestamp > NO_TIMESTAMP else NO_TIMESTAMP
-        if max_timestamp > _MAX_INT64:
+        if max_timestamp > _MAX_NATIVE_INT and max_timestamp > _MAX_INT64:
             raise InvalidRecord(_TIMESTAMP_OVERFLOW_MESSAGE)
         stored_attributes = attributes & ~LOG_APPEND_TIME_BIT
     else:
@@ -236,8 +278,14 @@ def validate(
         validated = ValidatedBatch(header, None)
     else:
         validated = _rewrite_timestamps(records, header, stored_attributes, max_timestamp)
-    validated.unverified_ids = schema_ids
+    validated.unverified_ids, validated.time_ms = schema_ids, now_ms
     return validated
+
+
+def _skip(data: Buffer, size: int) -> Buffer:
+    if isinstance(data, bytes):
+        return data[size:]  # compiles to a copy without a slice object
+    return data[size:]
 
 
 def try_skip_validation(batch: Buffer, config: LogConfig) -> ValidatedBatch | None:
@@ -327,25 +375,25 @@ def get_target_codec(config: LogConfig, codec: int) -> int:
 
 
 def _decompress_records(
-    codec: int, payload: memoryview, header: BatchHeader, config: LogConfig, inline: bool, pooled: bool
+    codec: int, payload: Buffer, header: BatchHeader, rules: _Rules, inline: bool, pooled: bool
 ) -> bytes:
     """Decompress the records, enforcing the batch limit and the optional per-record limit."""
-    max_size = config.max_decompressed_size
-    if config.compression_type == "uncompressed":
-        max_size = min(max_size, config.max_message_bytes)  # anything larger could not be stored
+    max_size, is_stored_uncompressed = rules.max_decompressed_size, rules.target_codec == 0
+    if is_stored_uncompressed:
+        max_size = min(max_size, rules.max_message_bytes)  # anything larger could not be stored
     try:
         record_bytes = decompress(codec, payload, max_size=max_size, inline=inline, pooled=pooled)
     except CorruptBatch as error:
         raise CorruptRecord(f"Record batch is corrupt: {error}") from error
     except DecompressedTooLarge as size_error:
-        if config.compression_type == "uncompressed" and max_size == config.max_message_bytes:
-            raise RecordTooLarge(max_size + 1, config.max_message_bytes) from size_error
+        if is_stored_uncompressed and max_size == rules.max_message_bytes:
+            raise RecordTooLarge(max_size + 1, max_size) from size_error
         raise InvalidRecord(
             f"Record batch decompresses to more than {max_size} bytes "
             "(see max.decompressed.message.bytes, message.max.bytes and odradek.log.max.decompressed.batch.bytes)"
         ) from size_error
-    limit = config.max_decompressed_message_bytes
-    if limit < NO_DECOMPRESSED_LIMIT and len(record_bytes) > limit:
+    limit = rules.max_record_bytes
+    if rules.has_record_limit and len(record_bytes) > limit:
         try:
             largest_record_bytes = max_record_body_size(record_bytes, header.record_count)
         except (InvalidBatch, IndexError) as length_error:

@@ -40,8 +40,7 @@ from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES
 from odradek.protocol.records.control import parse_marker
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch, RecordsError
-from odradek.protocol.records.varint import encode_varint, read_varint, read_varlong
-from odradek.protocol.records.view import read_int32, read_int64
+from odradek.protocol.records.varint import encode_varint, read_int32, read_int64, read_varint, read_varlong
 from odradek.storage.env.sectors import has_bad_block
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, MIN_LEGACY_SIZE, BatchView, LogFile

@@ -37,7 +37,8 @@ from odradek.protocol.records.batch import (
 from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch
-from odradek.protocol.records.view import RecordView, read_int32, read_int64, view_records
+from odradek.protocol.records.varint import read_int32, read_int64
+from odradek.protocol.records.view import RecordView, view_records
 from odradek.storage.env.fs import Buffer, DirectFile, File, FileSystem
 from odradek.storage.env.sectors import BadSector, salvage
 from odradek.storage.errors import DISK_FAILURE_ERRNOS

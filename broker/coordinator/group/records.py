@@ -20,8 +20,7 @@ from odradek.broker.coordinator.runtime.interfaces import NO_HEADERS, Coordinato
 from odradek.broker.coordinator.runtime.internal_topics import MAX_CACHED_KEY_LENGTH, VERSION_SIZE, prefix_version
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
-from odradek.protocol.records.varint import encode_uvarint
-from odradek.protocol.records.view import read_int32, read_int64
+from odradek.protocol.records.varint import encode_uvarint, read_int32, read_int64
 from odradek.protocol.stored.framing import decode_versioned
 from odradek.protocol.stored.group import GroupMetadataKey, GroupMetadataValue, OffsetCommitKey, OffsetCommitValue
 from odradek.protocol.uuids import ZERO_UUID

@@ -3,6 +3,7 @@
 import pytest
 
 from odradek.protocol.records.batch import (
+    HEADER,
     HEADER_SIZE,
     TimestampType,
     has_valid_crc,
@@ -11,6 +12,7 @@ from odradek.protocol.records.batch import (
     parse_prefix,
     patch_offset_and_epoch,
     patch_timestamps,
+    read_header,
 )
 from odradek.protocol.records.builder import assemble_batch, build_batch
 from odradek.protocol.records.control import (
@@ -179,3 +181,8 @@ def test_a_marker_with_a_short_value_is_invalid():
 
 def test_empty_batch_has_header_size():
     assert len(EMPTIED) == HEADER_SIZE
+
+
+def test_read_header_agrees_with_the_struct(rng) -> None:
+    for data in (bytes(HEADER.size), b"\xff" * HEADER.size, *(rng.randbytes(HEADER.size) for _ in range(200))):
+        assert tuple(read_header(data)) == HEADER.unpack(data)

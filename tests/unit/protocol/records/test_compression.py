@@ -212,23 +212,44 @@ def test_lz4_content_checksum_is_verified_at_every_frame_size(size: int) -> None
             decompress(CompressionType.LZ4, payload)
 
 
-def go_lz4_frame(content: bytes) -> bytes:
-    """Compress as Go clients do, which declare 4 MiB blocks even for small batches."""
-    encoder = lz4.frame.LZ4FrameCompressor(lz4.frame.BLOCKSIZE_MAX4MB, block_linked=False, content_checksum=True)
+LZ4_HEADERS = pytest.mark.parametrize(
+    ("block_size", "has_checksum"),
+    [
+        pytest.param(lz4.frame.BLOCKSIZE_MAX4MB, True, id="franz-go and sarama"),
+        pytest.param(lz4.frame.BLOCKSIZE_MAX64KB, True, id="kafka-go"),
+        pytest.param(lz4.frame.BLOCKSIZE_MAX64KB, False, id="Java and librdkafka"),
+        pytest.param(lz4.frame.BLOCKSIZE_MAX256KB, False, id="256 KiB"),
+    ],
+)
+
+
+def streamed_lz4_frame(content: bytes, block_size: int, has_checksum: bool) -> bytes:
+    """Compress as clients do, which declare the same block size even for small batches."""
+    encoder = lz4.frame.LZ4FrameCompressor(block_size, block_linked=False, content_checksum=has_checksum)
     return encoder.begin() + encoder.compress(content) + encoder.flush()
 
 
+@LZ4_HEADERS
 @pytest.mark.parametrize("content", [b"", *PAYLOADS, TEXT * 8, TEXT * 30], ids=len)
-def test_lz4_frame_of_a_go_client_is_decompressed_up_to_the_size_limit(content: bytes) -> None:
-    frame = go_lz4_frame(content)
-    assert decompress(CompressionType.LZ4, frame, max_size=len(content)) == content
+def test_lz4_frame_of_a_client_is_decompressed_up_to_the_size_limit(content: bytes, block_size, has_checksum) -> None:
+    frame = streamed_lz4_frame(content, block_size, has_checksum)
+    for payload in (frame, memoryview(frame), bytearray(frame)):
+        assert decompress(CompressionType.LZ4, payload, max_size=len(content)) == content
     for max_size in (len(content) // 2, len(content) - 1) if content else ():
         with pytest.raises(DecompressedTooLarge):
             decompress(CompressionType.LZ4, frame, max_size=max_size)
 
 
-def test_damaged_lz4_frame_of_a_go_client_is_accepted_only_if_the_frame_decoder_accepts_it() -> None:
-    frame = go_lz4_frame(TEXT[:1000])
+def test_lz4_block_above_the_declared_block_size_is_rejected() -> None:
+    frame = streamed_lz4_frame(bytes(65_537), lz4.frame.BLOCKSIZE_MAX256KB, False)
+    with pytest.raises(CorruptBatch):
+        decompress(CompressionType.LZ4, streamed_lz4_frame(b"", lz4.frame.BLOCKSIZE_MAX64KB, False)[:7] + frame[7:])
+
+
+@LZ4_HEADERS
+@pytest.mark.parametrize("content", [TEXT[:1000], bytes(range(100))], ids=["compressed", "stored"])
+def test_damaged_lz4_frame_is_accepted_only_if_the_frame_decoder_accepts_it(content, block_size, has_checksum) -> None:
+    frame = streamed_lz4_frame(content, block_size, has_checksum)
     flipped = [frame[:at] + bytes([frame[at] ^ bit]) + frame[at + 1 :] for at in range(len(frame)) for bit in (1, 0x80)]
     for payload in (*flipped, *(frame[:size] for size in range(len(frame)))):
         try:

@@ -6,7 +6,8 @@ from odradek.protocol.records.batch import HEADER_SIZE, parse_header
 from odradek.protocol.records.builder import build_batch, encode_record
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.record import iter_records
-from odradek.protocol.records.view import read_int32, read_int64, view_records
+from odradek.protocol.records.varint import read_int32, read_int64
+from odradek.protocol.records.view import view_records
 
 SHAPES = [
     (b"k", b"v"),

@@ -30,7 +30,7 @@ def test_open_transaction_must_match(
     log_start_offset: int,
     is_error: bool,
 ) -> None:
-    header = BatchHeader._make([0] * len(BatchHeader._fields))._replace(
+    header = BatchHeader(*[0] * 13)._replace(
         base_offset=10, last_offset_delta=1, producer_id=7, attributes=TRANSACTIONAL_BIT if is_open_in_log else 0
     )
     context = LogCheckContext(TopicPartition("t", 0), "t-0", LoadParameters(log_start_offset=log_start_offset))
