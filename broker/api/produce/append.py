@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from odradek._compiled import mypyc_attr
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import NotEnoughReplicas
 from odradek.broker.partition.partition import Partition
@@ -29,6 +30,7 @@ _NO_ENDPOINTS: Final[list[NodeEndpoint]] = []
 _NO_LEADER: Final = LeaderIdAndEpoch()
 
 
+@mypyc_attr(acyclic=True)
 class ProduceBatch:
     """The records for one partition, and its part of the response.
 
@@ -60,9 +62,8 @@ class Append:
         needs_executor: Whether the batch must not be validated on the event loop.
         validation: The valid batch, the reason for rejecting it, or None if it has not been validated yet.
         guard: Proves that the partition belongs to the transaction that the batch starts.
+        end_offset: The offset after the batch, once it has been appended.
     """
-
-    __slots__ = ("batch", "config", "guard", "is_internal", "needs_executor", "partition", "records", "validation")
 
     def __init__(self, batch: ProduceBatch, partition: Partition, records: memoryview, is_internal: bool) -> None:
         self.batch = batch
@@ -72,15 +73,6 @@ class Append:
         self.is_internal = self.needs_executor = is_internal
         self.validation: ValidatedBatch | StorageError | NotEnoughReplicas | None = None
         self.guard: VerificationGuard | None = None
-
-
-class PendingAppends:
-    """A request's unacknowledged batches on one partition, and the offset after the last of them."""
-
-    __slots__ = ("batches", "end_offset")
-
-    def __init__(self) -> None:
-        self.batches: list[ProduceBatch] = []
         self.end_offset = 0
 
 
@@ -90,6 +82,7 @@ class ProduceCall:
     Attributes:
         batches: All batches, in request order. `response` contains their results.
         appends: The batches that may be appended. The first `done_count` have been appended or rejected.
+        unacknowledged: The appended batches whose responses had to wait. The first `resolved_count` have results now.
     """
 
     def __init__(self, request: ProduceRequest, context: RequestContext) -> None:
@@ -100,7 +93,8 @@ class ProduceCall:
         self.batches: list[ProduceBatch] = []
         self.appends: list[Append] = []
         self.done_count = 0
-        self.unacknowledged: dict[Partition, PendingAppends] = {}
+        self.unacknowledged: list[Append] = []
+        self.resolved_count = 0
         topics = []
         for topic in request.topic_data:
             topic_id = topic.topic_id if context.api_version >= FIRST_VERSION_WITH_TOPIC_IDS else None

@@ -28,8 +28,8 @@ from typing import Final
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.leader_hints import LeaderHints
-from odradek.broker.api.produce.append import Append, PendingAppends, ProduceBatch, ProduceCall, set_error
-from odradek.broker.api.produce.delayed import DelayedProduce, expedite_writes, try_finish
+from odradek.broker.api.produce.append import Append, ProduceBatch, ProduceCall, set_error
+from odradek.broker.api.produce.delayed import DelayedProduce, expedite_writes, record_results, request_commits
 from odradek.broker.api.produce.schema_validation import MAX_WAIT_S, SchemaIdVerifier, are_ids_cached, verify_ids
 from odradek.broker.api.produce.transactions import authorize_transaction, verify_transaction
 from odradek.broker.api.produce.validation import (
@@ -133,19 +133,19 @@ class ProduceApi:
             return self._respond(call)
         if not context.owns_frame:  # other connections will overwrite the shared receive buffer
             context.owns_frame = True
-            for append in call.appends:
+            for append in call.appends[call.done_count :]:
                 append.records = memoryview(bytearray(append.records))
         return self._wait_and_append(call, verification)
 
     def _resolve_partitions(self, call: ProduceCall) -> None:
         """Add the batches that may be appended to `call.appends`, and record an error for each of the others."""
-        context = call.context
+        context, topics_by_id = call.context, self._image().topics_by_id
         checked_topic: str | None = None
         is_topic_allowed = False
         for batch in call.batches:
             records, batch.records = batch.records, None  # a delayed response must not keep the frame alive
             if batch.topic_id is not None:
-                topic = self._image().topics_by_id.get(batch.topic_id)
+                topic = topics_by_id.get(batch.topic_id)
                 if topic is None:
                     self._reject(call, batch, records, UnknownTopicId())
                     continue
@@ -267,27 +267,22 @@ class ProduceApi:
         batch.result.base_offset = result.base_offset
         batch.result.log_append_time_ms = result.log_append_time_ms
         batch.result.log_start_offset = result.log_start_offset
-        if partition.check_replicas(result.last_offset + 1, acks) != DONE:
-            pending = call.unacknowledged.setdefault(partition, PendingAppends())
-            pending.batches.append(batch)
-            pending.end_offset = max(pending.end_offset, result.last_offset + 1)  # a duplicate has an earlier offset
+        append.end_offset = result.last_offset + 1
+        if partition.check_replicas(append.end_offset, acks) != DONE:
+            call.unacknowledged.append(append)
 
     def _respond(self, call: ProduceCall) -> ProduceResult:
-        context, unacknowledged = call.context, call.unacknowledged
-        for append in call.appends:  # only now, because a sync after each time slice would not end the request sooner
-            append.partition.acknowledgement.request_commit()
+        context = call.context
+        request_commits(call)
         if context.request_quotas is not None:
             context.request_quotas.record_produce(expects_response=call.acks != 0)
         if call.acks == 0:
             context.should_close = any(batch.result.error_code for batch in call.batches)
             return call.response if context.should_close else None  # the dispatcher only counts its errors
-        if unacknowledged:
+        if call.unacknowledged:
             expedite_writes(call)
-            for partition in list(unacknowledged):
-                try_finish(call, partition, self._set_exception)
-        if unacknowledged:
-            call.appends.clear()  # their records would keep the frame alive
-            return DelayedProduce(self._purgatory, call, self._set_exception)
+            if (partition := record_results(call, self._set_exception)) is not None:
+                return DelayedProduce(self._purgatory, call, partition, self._set_exception)
         return call.response
 
     def _invalidate(self, append: Append, failure: StorageError | NotEnoughReplicas, context: RequestContext) -> None:

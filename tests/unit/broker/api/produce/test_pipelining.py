@@ -148,6 +148,18 @@ async def test_topic_deletion_fails_only_its_batches(server, peer, partition):
     assert peer.results == [unknown, (0, 0), unknown, (0, 1)]
 
 
+@pytest.mark.parametrize("first", [0, 1])
+async def test_response_waits_for_every_partition_in_any_order(server, peer, partition, first):
+    other = server.host.create("other", config=FLUSHED)
+    await peer.exchange(produce("t", "other", "t"))
+    server.executors.waiting.pop(first)[1].set_result(None)
+    await peer.exchange()
+    assert not peer.responses and {partition.log.high_watermark, other.log.high_watermark} & {0}
+    await finish_flushes(server, peer)
+    assert peer.results == accepted(0, 0, 1)
+    assert not partition.acknowledgement.waiters and not other.acknowledgement.waiters
+
+
 async def test_failed_fsync_fails_every_unflushed_request(server, peer, partition, monkeypatch):
     def fail(fd: int) -> None:
         raise OSError(errno.EIO, "simulated failure")
