@@ -30,7 +30,7 @@ from typing import NamedTuple, Protocol
 from odradek.broker.partition.admission import AppendQueue
 from odradek.broker.partition.journal import Journal
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.descriptors import retry_transient
+from odradek.broker.runtime.descriptors import RETRY_BACKOFF_S
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.tasks import TaskOwner
@@ -39,7 +39,7 @@ from odradek.storage.env.clock import Clock
 from odradek.storage.env.disk import Disk
 from odradek.storage.env.disk_fs import find_disk
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import StorageFailure
+from odradek.storage.errors import DiskFull, StorageFailure
 from odradek.storage.log.flush import FlushPlan, WritebackPlan
 from odradek.storage.log.page_cache import PageCacheBudget, PageEviction
 from odradek.storage.log.partition_log import PartitionLog
@@ -55,7 +55,7 @@ MAX_OUTSTANDING_WRITEBACKS = 2
 """Limit per partition: one writeback running and one queued. More would only mask a disk that cannot keep up."""
 
 MAX_PLANNED_FLUSHES = 32
-"""Limit per log directory, because a plan keeps its files open while it waits for an executor thread."""
+"""Limit per log directory, because plans keep their files open while they wait for an executor thread."""
 
 MAX_UNWRITTEN_BYTES_PER_DIR = 32 * 1024 * 1024
 MAX_WRITING_LOGS_PER_DIR = 64
@@ -84,31 +84,39 @@ class IoPlanRunner:
         self._executors = executors
         self._monotonic_ns = monotonic_ns
 
-    async def run(self, partition: Partition, log: PartitionLog, plan: IoPlan, latency: Histogram) -> bool:
-        """Run a plan in the thread pool of its log directory.
+    async def run(self, jobs: Sequence[tuple[Partition, PartitionLog, IoPlan]], latency: Histogram) -> list[bool]:
+        """Run plans of one log directory in order, with one call to its thread pool.
 
         Args:
-            partition: Its log directory is failed after an I/O error, unless the log was closed or moved meanwhile.
-            log: The log that created the plan. A log directory move may replace `partition.log` in the meantime.
-            latency: Receives the duration of a successful run, in seconds.
+            jobs: Each plan with its partition and its log, which a log directory move may replace in the meantime.
+            latency: Receives the duration of each successful run, in seconds.
 
         Returns:
-            Whether the plan succeeded.
+            Whether each plan succeeded.
         """
-        path = log.path
+        paths, plans = [log.path for _, log, _ in jobs], [plan for _, _, plan in jobs]
+        outcomes: list[float | StorageFailure]
         try:
-            seconds = await self._executors.run(Pool.WRITE, partial(self._run_timed, plan), disk=log.disk)
+            outcomes = await self._executors.run(
+                Pool.WRITE, lambda: list(map(self._run_timed, plans)), disk=jobs[0][1].disk
+            )
         except StorageFailure as failure:
-            is_closed_or_moved = log.is_closed or log.path != path
-            if not (is_closed_or_moved and isinstance(failure.__cause__, FileNotFoundError)):
-                partition.fail_log_dir(failure)
-            return False
-        latency.observe(seconds)
-        return True
+            outcomes = [failure.with_traceback(None)] * len(jobs)
+        for (partition, log, _), path, outcome in zip(jobs, paths, outcomes, strict=True):
+            if isinstance(outcome, float):
+                latency.observe(outcome)
+            elif not ((log.is_closed or log.path != path) and isinstance(outcome.__cause__, FileNotFoundError)):
+                partition.fail_log_dir(outcome)
+        return [isinstance(outcome, float) for outcome in outcomes]
 
-    def _run_timed(self, plan: IoPlan) -> float:
+    def _run_timed(self, plan: IoPlan) -> float | StorageFailure:
         started_ns = self._monotonic_ns()
-        plan.run()
+        try:
+            plan.run()
+        except StorageFailure as failure:
+            if failure.__cause__ is not None:  # the frames of a traceback would form a cycle with the result
+                failure.__cause__.with_traceback(None)
+            return failure.with_traceback(None)
         return (self._monotonic_ns() - started_ns) / 1e9
 
 
@@ -168,7 +176,7 @@ class DirectWriteScheduler:
         log = partition.log
         try:
             while (plan := log.direct_writes.plan()) is not None:
-                while not await self._runner.run(partition, log, plan, self.latency_seconds):
+                while not all(await self._runner.run([(partition, log, plan)], self.latency_seconds)):
                     if self._is_closing and not log.is_closed:
                         partition.fail_log_dir(StorageFailure("cannot complete a direct write at shutdown", log.path))
                     if not log.is_closed:  # the disk is full
@@ -204,7 +212,7 @@ class _PendingFlush:
     __slots__ = ("includes_indexes", "target_offset", "waiters")
 
     def __init__(self) -> None:
-        self.target_offset = NO_FLUSH_REQUESTED  # highest requested offset; reset when the flush is planned
+        self.target_offset = NO_FLUSH_REQUESTED  # highest requested offset
         self.includes_indexes = False
         self.waiters: list[asyncio.Future[None]] = []  # completed when the next flush succeeds or fails
 
@@ -245,7 +253,8 @@ class LogFlusher:
         self._now_ms = now_ms
         self._on_synced = on_synced
         self._tasks = TaskOwner("flushes")
-        self._pending: dict[Partition, _PendingFlush] = {}
+        self._pending: dict[Partition, _PendingFlush] = {}  # the requests that no flush has begun to serve
+        self._running: dict[Partition, asyncio.Task[None]] = {}
         self._slots_by_dir: dict[str, asyncio.Semaphore] = defaultdict(partial(asyncio.Semaphore, MAX_PLANNED_FLUSHES))
         self._retrying: set[Partition] = set()
         self._is_closing = False
@@ -256,7 +265,7 @@ class LogFlusher:
     @property
     def running_count(self) -> int:
         """Number of partitions with a flush in progress."""
-        return len(self._pending)
+        return len(self._running)
 
     # --- flush requests ---
 
@@ -267,19 +276,42 @@ class LogFlusher:
             partition: Owner of the log. It is notified when the flush completes.
             target_offset: All records below this offset are flushed.
         """
+        self._add_request(partition, target_offset)
+        self._start([partition])
+
+    async def flush(self, partition: Partition) -> None:
+        """Flush all batches and indexes, and wait until the flush succeeds or fails."""
+        waiter = self._add_waiter(partition)
+        self._pending[partition].includes_indexes = True
+        self._start([partition])
+        await waiter
+
+    async def flush_batches(self, partitions: Sequence[Partition]) -> None:
+        """Like `flush`, for logs of one disk and without their indexes. The logs share a task and an executor call."""
+        waiters = [self._add_waiter(partition) for partition in partitions]
+        for partition in partitions:
+            if partition.log.direct_writes.has_unwritten:  # its flush would delay the others
+                self._start([partition])
+        self._start(partitions)
+        for waiter in waiters:
+            await waiter
+
+    def _add_request(self, partition: Partition, target_offset: int) -> _PendingFlush:
         pending = self._pending.get(partition)
         if pending is None:
             pending = self._pending[partition] = _PendingFlush()
-            self._tasks.spawn(str(partition.tp), self._run(partition, pending))
         pending.target_offset = max(pending.target_offset, target_offset)
+        return pending
 
-    async def flush(self, partition: Partition, *, includes_indexes: bool = True) -> None:
-        """Flush all batches, and wait until the flush succeeds or fails."""
-        self.request_flush(partition, partition.log.log_end_offset)
+    def _add_waiter(self, partition: Partition) -> asyncio.Future[None]:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._pending[partition].waiters.append(waiter)
-        self._pending[partition].includes_indexes |= includes_indexes
-        await waiter
+        self._add_request(partition, partition.log.log_end_offset).waiters.append(waiter)
+        return waiter
+
+    def _start(self, partitions: Sequence[Partition]) -> None:
+        """Start one task for the partitions that have no flush in progress."""
+        if idle := [partition for partition in partitions if partition not in self._running]:
+            self._running |= dict.fromkeys(idle, self._tasks.spawn(str(idle[0].tp), self._run(idle)))
 
     def schedule_timed_flush(self, partition: Partition) -> None:
         """Start the flush.ms timer, unless it is running, a flush is pending or the log needs no flush.
@@ -293,7 +325,7 @@ class LogFlusher:
                 return
             timer.handle.cancel()
             del self._timers[partition]
-        if partition in self._pending or partition in self._retrying or partition.acknowledgement.has_wal:
+        if partition in self._running or partition in self._retrying or partition.acknowledgement.has_wal:
             return
         delay_ms = partition.log.durability.ms_until_flush(self._now_ms())
         if delay_ms is not None:
@@ -328,7 +360,10 @@ class LogFlusher:
 
     async def drain(self, partition: Partition) -> bool:
         """Wait for the partition's in-flight flushes and return whether there were any."""
-        return await self._tasks.join(str(partition.tp))
+        had_flushes = partition in self._running
+        while (task := self._running.get(partition)) is not None:
+            await asyncio.wait([task])
+        return had_flushes
 
     async def close(self) -> None:
         """Cancel the timers and wait for all in-flight flushes."""
@@ -340,58 +375,67 @@ class LogFlusher:
 
     # --- flush execution ---
 
-    async def _run(self, partition: Partition, pending: _PendingFlush) -> None:
+    async def _run(self, partitions: list[Partition]) -> None:
+        requests = {partition: self._pending.pop(partition) for partition in partitions}
         try:
-            while pending.target_offset != NO_FLUSH_REQUESTED:
-                target_offset, pending.target_offset = pending.target_offset, NO_FLUSH_REQUESTED
-                waiters, pending.waiters = pending.waiters, []
-                includes_indexes, pending.includes_indexes = pending.includes_indexes, False
-                try:
-                    await self._flush(partition, target_offset, may_skip_indexes=not includes_indexes)
-                finally:
-                    _complete_waiters(waiters)
-                self._on_flushed(partition)
+            await self._flush(requests)
         except Exception as failure:  # The flush will never complete, so fail the requests that are waiting for it.
-            partition.fail_waiting_requests(failure)
+            for partition in partitions:
+                partition.fail_waiting_requests(failure)
+                _complete_waiters(self._pending.pop(partition, _PendingFlush()).waiters)
             raise
         finally:
-            del self._pending[partition]
-            _complete_waiters(pending.waiters)  # arrived during a flush that raised
-        if not partition.log.is_closed:
-            self.schedule_timed_flush(partition)
+            for partition, request in requests.items():
+                del self._running[partition]
+                _complete_waiters(request.waiters)
+        for partition in partitions:
+            if partition in self._pending:  # requested during this flush
+                self._start([partition])
+            elif not partition.log.is_closed:
+                self.schedule_timed_flush(partition)
+            self._on_flushed(partition)
 
-    async def _flush(self, partition: Partition, target_offset: int, *, may_skip_indexes: bool) -> None:
-        log = partition.log
-        with suppress(Exception):  # raised if the partition is no longer online; its log is then closed
-            await partition.acknowledgement.wait_until_written(target_offset)
-        async with self._slots_by_dir[os.path.dirname(log.path)]:
-            await self._plan_and_run(
-                partition, log, partial(log.durability.plan_flush, target_offset, may_skip_indexes=may_skip_indexes)
-            )
+    async def _flush(self, requests: dict[Partition, _PendingFlush]) -> None:
+        jobs: list[tuple[Partition, PartitionLog, FlushPlan]] = []
+        logs = [partition.log for partition in requests]
+        for partition, request in requests.items():
+            with suppress(Exception):  # raised if the partition is no longer online; its log is then closed
+                await partition.acknowledgement.wait_until_written(request.target_offset)
+        async with self._slots_by_dir[os.path.dirname(logs[0].path)]:
+            for (partition, request), log in zip(requests.items(), logs, strict=True):
+                if (plan := await self._plan(partition, log, request)) is not None:
+                    jobs.append((partition, log, plan))
+            results = await self._runner.run(jobs, self.latency_seconds) if jobs else []
+        for (partition, log, plan), is_flushed in zip(jobs, results, strict=True):
+            if is_flushed:
+                log.durability.on_flush_completed(plan)
+                self._has_flushed_sealed_segments |= plan.has_sealed_segments
+                partition.acknowledgement.on_flushed(plan.target_offset)
+                self._on_synced()
+            else:
+                log.durability.on_flush_failed(plan)
+                if not log.is_closed:  # the disk is full, and no fsync has failed
+                    self._schedule_retry(partition)
 
-    async def _plan_and_run(
-        self, partition: Partition, log: PartitionLog, plan_flush: Callable[[], FlushPlan | None]
-    ) -> None:
-        try:
-            plan = await retry_transient(lambda: None if log.is_closed else plan_flush())
-        except StorageFailure as failure:
-            partition.fail_log_dir(failure)
-            return
-        if log.is_closed:
-            return
-        if plan is None:
-            partition.acknowledgement.on_flushed(log.recovery_point)
-            return
-        partition.acknowledgement.on_flush_started(plan.target_offset)
-        if await self._runner.run(partition, log, plan, self.latency_seconds):
-            log.durability.on_flush_completed(plan)
-            self._has_flushed_sealed_segments |= plan.has_sealed_segments
-            partition.acknowledgement.on_flushed(plan.target_offset)
-            self._on_synced()
-        else:
-            log.durability.on_flush_failed(plan)
-            if not log.is_closed:  # the disk is full, and no fsync has failed
-                self._schedule_retry(partition)
+    async def _plan(self, partition: Partition, log: PartitionLog, request: _PendingFlush) -> FlushPlan | None:
+        """Return the plan for a request, or None if the log needs no flush or has failed."""
+        while not log.is_closed:
+            try:
+                plan = log.durability.plan_flush(request.target_offset, may_skip_indexes=not request.includes_indexes)
+            except StorageFailure as failure:
+                if not failure.is_transient or isinstance(failure.os_error, DiskFull):
+                    partition.fail_log_dir(failure)
+                    break
+            else:
+                if plan is None:
+                    partition.acknowledgement.on_flushed(log.recovery_point)
+                else:
+                    partition.acknowledgement.on_flush_started(plan.target_offset)
+                return plan
+            await asyncio.sleep(RETRY_BACKOFF_S)  # until a descriptor is free
+        if not log.is_closed:  # the disk is full, which must delay neither the other logs nor a shutdown
+            self._schedule_retry(partition)
+        return None
 
     def _schedule_retry(self, partition: Partition) -> None:
         def retry() -> None:
@@ -498,7 +542,7 @@ class WritebackScheduler:
     async def _run(self, partition: Partition, log: PartitionLog, plan: WritebackPlan, *, is_behind: bool) -> None:
         try:
             async with nullcontext() if is_behind else self._locks_by_dir[os.path.dirname(log.path)]:
-                is_synced = await self._runner.run(partition, log, plan, self.latency_seconds)
+                [is_synced] = await self._runner.run([(partition, log, plan)], self.latency_seconds)
             if is_synced:
                 log.durability.on_writeback_completed(plan)
                 self._on_synced()

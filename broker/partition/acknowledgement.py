@@ -3,11 +3,12 @@
 An append passes two stages:
 
 1. It is written, so that it survives a process crash. This happens during the append, unless the log is on an isolated
-   disk or the write is deferred (direct I/O, or a very large batch).
+   disk or the write is deferred (direct I/O, or a very large batch). A coalesced append skips this stage, because it
+   has acks=all and a journal.
 2. It is durable, so that it survives a power failure. Either a write-ahead log (WAL) commits it, or its segment is
    flushed. The WAL is the log directory's journal on a single node, and the replicated WAL in a cluster.
 
-Every response waits for the first stage. This table shows what also waits for the second:
+Every other response waits for the first stage. This table shows what also waits for the second:
 
 | The append                                          | acks=1 | acks=all and the high watermark |
 |-----------------------------------------------------|--------|---------------------------------|

@@ -140,14 +140,14 @@ class DeliverySearcher:
             log, delivery = partition.log, partition.delivery
             if delivery is None:
                 return True
-            search = delivery.plan_search(self._clock.now_ms())
-            if search is None:
-                return True
             try:
+                search = delivery.plan_search(self._clock.now_ms())
+                if search is None:
+                    return True
                 run_search = partial(self._executors.run, Pool.READ, search.run, disk=log.disk)
                 outcome = await unless_stalled(run_search, log.disk)
             except StorageFailure:
-                return False  # the disk is stalled
+                return False  # the disk is stalled or full
             except LogClosed:
                 continue  # a segment file was renamed meanwhile
             if isinstance(outcome.error, BadSector):  # after the check, searches skip the damage

@@ -7,6 +7,8 @@ covers, while the writes continue in the other. An idle journal deletes its file
 An append that the journal cannot take is flushed in its own segment instead. That one rule covers a very large batch, a
 full buffer, a full journal and a full disk. It also applies backpressure, because such a flush is slower.
 
+A busy journal lets the partitions coalesce their small writes for a short time, because replay would restore them.
+
 See docs/design/adr/0045-journal.md.
 """
 
@@ -14,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
@@ -24,6 +26,7 @@ from odradek.broker.runtime.descriptors import retry_transient_io
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.waiting import gather_inline
+from odradek.protocol.records.batch import to_bytes
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.disk import STALL_POLL_INTERVAL_S
 from odradek.storage.env.fs import Buffer, FileSystem
@@ -36,6 +39,7 @@ from odradek.storage.journal.files import (
     get_max_file_bytes,
     round_up_to_blocks,
 )
+from odradek.storage.log.partition_log import PartitionLog
 
 MAX_BATCH_BYTES = 256 * 1024
 """Writing a larger batch twice costs more than a sync of its own."""
@@ -48,6 +52,12 @@ MIN_COMMIT_DELAY_S: Final = 0.0005
 MAX_COMMIT_DELAY_S: Final = 0.005
 COMMIT_DELAY_FRACTION: Final = 0.25
 """Of the time that a sync takes. See `Journal._delay_next_write`."""
+MIN_COALESCING_APPENDS = 200
+"""Per MAX_DELAY_S. At a lower rate, coalescing would save little CPU time."""
+COALESCING_S = 0.5
+MAX_COALESCING_LOGS: Final = 1024
+MIN_COALESCING_SPARE_BYTES = 256 * 1024 * 1024
+"""The write of a coalesced append follows its acknowledgement, so it should not find the disk full."""
 MIN_GENERATION_S = 2.0
 MIN_GENERATION_BYTES = 8 * 1024 * 1024
 GENERATION_BYTES_PER_LOG = 1024 * 1024
@@ -55,6 +65,7 @@ GENERATION_BYTES_PER_LOG = 1024 * 1024
 EXPIRY_INTERVAL_FRACTION: Final = 0.4
 """The interval of `Journal.expire_entries`, relative to the checkpoint interval. An entry survives three calls."""
 MAX_CHECKPOINT_CONCURRENCY: Final = 4
+MAX_LOGS_PER_FLUSH: Final = 8
 CONCURRENT_CHECKPOINT_BYTES: Final = 4 * 1024 * 1024
 """Large flushes run one at a time, because the disk queues the journal's writes behind them."""
 SLOW_SYNC_S: Final = 0.02
@@ -69,8 +80,8 @@ logger: Final = logging.getLogger(__name__)
 class Flusher(Protocol):
     """The part of LogFlusher that a checkpoint uses."""
 
-    async def flush(self, partition: Partition, *, includes_indexes: bool = True) -> None:
-        """Flush a log, and wait until the flush succeeds or fails."""
+    async def flush_batches(self, partitions: Sequence[Partition]) -> None:
+        """Flush logs of one disk without their indexes, and wait until each flush succeeds or fails."""
 
 
 class _Generation:
@@ -109,10 +120,13 @@ class Journal:
         self._on_failure = on_failure
         self._next_generation = first_generation
         self._sequence = 0
-        self._buffer = create_frame()
+        self._buffer: list[bytes] = []
+        self._buffered_bytes = 0
         self._end_offsets: dict[Partition, int] = {}  # of the entries in the buffer
         self._is_commit_requested = False
         self._timer: asyncio.TimerHandle | None = None
+        self._recent_append_count = 0  # since the timer was started
+        self._coalescing: dict[Partition, asyncio.TimerHandle] = {}
         self._commit_delay: asyncio.TimerHandle | None = None
         self._entry_count = self._written_entry_count = self._expected_entry_count = 0
         self._previous_sync_s = 0.0
@@ -133,19 +147,24 @@ class Journal:
 
     def append(self, partition: Partition, batch: Buffer, base_offset: int, end_offset: int) -> bool:
         """See `PartitionWal`."""
-        buffer, size = self._buffer, len(batch)
-        if size > MAX_BATCH_BYTES or len(buffer) > MAX_BUFFER_BYTES or self._is_closed:
+        size = len(batch)
+        if size > MAX_BATCH_BYTES or self._buffered_bytes > MAX_BUFFER_BYTES or self._is_closed:
             return False
         segment = partition.log.active_segment
-        buffer += _pack_entry_header(
+        header = _pack_entry_header(
             partition.topic_id, partition.tp.partition, base_offset, segment.base_offset, segment.log.size - size, size
         )
-        buffer += batch
+        self._buffer.append(header)
+        self._buffer.append(to_bytes(batch))
+        self._buffered_bytes += len(header) + size
+        self._recent_append_count += 1
+        if not partition.is_coalescing and self._recent_append_count > MIN_COALESCING_APPENDS:
+            self._start_coalescing(partition)
         self._end_offsets[partition] = end_offset
         self._entry_count += 1
         if self._entry_count == self._expected_entry_count:
             self._end_commit_delay()
-        if len(buffer) > MAX_DELAYED_BYTES:
+        if self._buffered_bytes > MAX_DELAYED_BYTES:
             self._end_commit_delay()
             self.request_commit()
         elif self._timer is None:
@@ -153,8 +172,19 @@ class Journal:
         return True
 
     def _on_timer(self) -> None:
-        self._timer = None
+        self._timer, self._recent_append_count = None, 0
         self.request_commit()
+
+    def _start_coalescing(self, partition: Partition) -> None:
+        disk, timers = self._disk, self._coalescing
+        is_useful = disk.queue is None and len(timers) < MAX_COALESCING_LOGS  # a queue merges the writes itself
+        if is_useful and partition not in timers and disk.spare_bytes >= MIN_COALESCING_SPARE_BYTES:
+            partition.is_coalescing = True
+            timers[partition] = asyncio.get_running_loop().call_later(COALESCING_S, self._stop_coalescing, partition)
+
+    def _stop_coalescing(self, partition: Partition) -> None:
+        del self._coalescing[partition]
+        partition.stop_coalescing()
 
     def request_commit(self) -> None:
         """See `PartitionWal`."""
@@ -174,7 +204,7 @@ class Journal:
         """
         delay_s = min(COMMIT_DELAY_FRACTION * min(sync_s, self._previous_sync_s), MAX_COMMIT_DELAY_S)
         self._previous_sync_s = sync_s
-        if delay_s >= MIN_COMMIT_DELAY_S and len(self._buffer) <= MAX_DELAYED_BYTES:
+        if delay_s >= MIN_COMMIT_DELAY_S and self._buffered_bytes <= MAX_DELAYED_BYTES:
             self._expected_entry_count = self._entry_count + self._written_entry_count
             self._commit_delay = asyncio.get_running_loop().call_later(delay_s, self._end_commit_delay)
 
@@ -185,9 +215,9 @@ class Journal:
             self._schedule_write()
 
     def _start_write(self) -> None:
-        frame, end_offsets = self._buffer, self._end_offsets
+        frame, end_offsets = create_frame(self._buffer), self._end_offsets
         frame_bytes = round_up_to_blocks(len(frame))
-        self._buffer, self._end_offsets, self._is_commit_requested = create_frame(), {}, False
+        self._buffer, self._buffered_bytes, self._end_offsets, self._is_commit_requested = [], 0, {}, False
         self._written_entry_count, self._entry_count = self._entry_count, 0
         generation = self._writing = self._find_space(frame_bytes)
         if generation is None:
@@ -337,10 +367,12 @@ class Journal:
         sealed = self._sealed
         if sealed is None:
             return
-        flushes = map(self._flush_log, sealed.end_offsets.keys(), sealed.end_offsets.values())
-        bytes_per_log = 1 + sealed.position // len(sealed.end_offsets)
-        concurrency = min(1 + CONCURRENT_CHECKPOINT_BYTES // bytes_per_log, MAX_CHECKPOINT_CONCURRENCY)
-        is_flushed = all(await gather_inline(flushes, max_suspended=concurrency))
+        entries = list(sealed.end_offsets.items())
+        small_count = 1 + CONCURRENT_CHECKPOINT_BYTES // (1 + sealed.position // len(entries))
+        concurrency = min(small_count, MAX_CHECKPOINT_CONCURRENCY)
+        size = min(1 + (len(entries) - 1) // concurrency, small_count, MAX_LOGS_PER_FLUSH)
+        groups = [entries[start : start + size] for start in range(0, len(entries), size)]
+        is_flushed = all(await gather_inline(map(self._flush_logs, groups), max_suspended=concurrency))
         while self._writing is sealed and self._is_responding():  # noqa: ASYNC110 - a stall sets no event
             await asyncio.sleep(STALL_POLL_INTERVAL_S)
         if not is_flushed or not self._is_responding():
@@ -350,12 +382,13 @@ class Journal:
         self._reusable.append(sealed.file)
         self._sealed = None
 
-    async def _flush_log(self, partition: Partition, end_offset: int) -> bool:
-        """Return whether a log no longer needs its entries, because it is flushed, deleted or moved."""
-        log = partition.log
-        if log.disk is self._disk and not log.is_closed and log.recovery_point < end_offset:
-            await self._flusher.flush(partition, includes_indexes=False)
-        return log.is_closed or log.recovery_point >= end_offset
+    async def _flush_logs(self, end_offsets: list[tuple[Partition, int]]) -> bool:
+        """Return whether the logs no longer need their entries, because they are flushed, deleted or moved."""
+        logs = [(each, each.log, end) for each, end in end_offsets]
+        await self._flusher.flush_batches(
+            [each for each, log, end in logs if log.disk is self._disk and not _is_obsolete(log, end)]
+        )
+        return all(_is_obsolete(log, end) for _, log, end in logs)
 
     def _is_responding(self) -> bool:
         return self._log_dir.is_online and not self._disk.is_stalled
@@ -371,13 +404,19 @@ class Journal:
     def stop(self) -> None:
         """Reject later appends, and close the files without waiting for the disk."""
         self._end_commit_delay()
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in (self._timer, *self._coalescing.values()):
+            if timer is not None:
+                timer.cancel()
+        self._coalescing.clear()
         if self._writes is not None and not self._is_closed:
             for file in [*self._reusable, *[each.file for each in (self._sealed, self._active) if each is not None]]:
                 self._writes.put(file.close)
             self._writes.put(None)
         self._is_closed = True
+
+
+def _is_obsolete(log: PartitionLog, end_offset: int) -> bool:
+    return log.is_closed or log.recovery_point >= end_offset
 
 
 def _flush_instead(end_offsets: dict[Partition, int]) -> None:

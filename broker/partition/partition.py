@@ -137,6 +137,7 @@ class Partition:
         "_waiters",
         "acknowledgement",
         "admission",
+        "is_coalescing",
         "is_deleted",
         "is_leader",
         "isr",
@@ -177,6 +178,7 @@ class Partition:
         self._is_sole_isr_leader = False  # this broker is the leader and the only ISR member
         self._is_mirrored = bool(log.config.mirror_name)  # cached, because every append reads it
         self.is_deleted = False
+        self.is_coalescing = False  # set by a busy journal
         self._is_wakeup_scheduled = False
         self._append_advances_high_watermark = False  # appends need no ISR, flush or scheduled delivery checks
         self.admission = Admission(log, background_io)
@@ -271,7 +273,7 @@ class Partition:
         Args:
             log: A fully flushed log with the same records.
         """
-        previous, self.log = self.log, log
+        previous, self.log, self.is_coalescing = self.log, log, False
         assert self.admission.is_replacing_log and log.log_end_offset == previous.log_end_offset, (previous, log)
         log.config = previous.config
         log.advance_high_watermark(previous.high_watermark)
@@ -286,6 +288,7 @@ class Partition:
 
     def reconfigure(self, config: LogConfig) -> None:
         """Use a new config for later appends. A change of delivery.mode affects consumers immediately."""
+        self.stop_coalescing()  # the topic may opt out of the journal
         was_scheduled = self.log.delivery is not None
         was_mirrored, self._is_mirrored = self._is_mirrored, bool(config.mirror_name)
         if config != self.log.config:
@@ -358,8 +361,13 @@ class Partition:
             if validated is not None:  # the producer's later batches must not overtake this one
                 log.on_append_failed(validated.header)
             raise
+        may_coalesce = self.is_coalescing and acks == ACKS_ALL and origin is _CLIENT  # the response awaits the journal
         try:
-            result = log.append(records, leader_epoch=self.leader_epoch, origin=origin, validated=validated)
+            result = log.append(
+                records, leader_epoch=self.leader_epoch, origin=origin, validated=validated, may_coalesce=may_coalesce
+            )
+            if result.is_duplicate and acks != ACKS_ALL:  # the original may be coalesced
+                log.write_coalesced()
         except StorageFailure as failure:
             self._on_failure(failure)
             raise
@@ -370,7 +378,6 @@ class Partition:
             return result
         if (budget := log.disk.budget) is not None:
             budget.charge(len(result.batch))
-        log.active_segment.appended_ms = self._now_ms()
         self.stats.bytes_in += len(records)
         self.stats.messages_in += end_offset - result.base_offset
         if not self._append_advances_high_watermark or log.write_queue.files:
@@ -382,6 +389,14 @@ class Partition:
         ):
             self.strict_retention.on_segment_started(self)
         return result
+
+    def stop_coalescing(self) -> None:
+        """Write the appends that are only in memory and in the journal. On a full disk, the next flush does so."""
+        self.is_coalescing = False
+        try:
+            self.log.write_coalesced()
+        except StorageFailure as failure:
+            self._on_failure(failure)
 
     def _ensure_available(self, *, is_from_client: bool, acks: int) -> None:
         """Raise a retriable error if the ISR, the disk or the write-ahead log cannot take a batch now."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 import errno
 import os.path
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from struct import Struct
 from typing import Final, NamedTuple
@@ -80,9 +80,9 @@ def get_max_journal_bytes(space_bytes: int) -> int:
     return 2 * (file_bytes + min(PREWRITE_BYTES, file_bytes))
 
 
-def create_frame() -> bytearray:
-    """Return a buffer to which entries can be added. It has space for the header, so that a write need not copy it."""
-    return bytearray(_FRAME_HEADER_BYTES)
+def create_frame(parts: Iterable[bytes]) -> bytearray:
+    """Join the headers and data of entries after space for the frame's header, so that a write need not copy them."""
+    return bytearray().join([bytes(_FRAME_HEADER_BYTES), *parts])
 
 
 def round_up_to_blocks(size: int) -> int:

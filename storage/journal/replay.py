@@ -1,4 +1,4 @@
-"""Restores the bytes that a power failure has removed from segments, before their logs are loaded.
+"""Restores the bytes that segments lack after a crash or a power failure, before their logs are loaded.
 
 Replay compares each entry with its segment, and writes it again if they differ, so it is idempotent. The comparison
 reads the page cache, so every log is rewritten first (see `odradek.storage.checkpoints.rewrite`). Ordinary log recovery
@@ -46,7 +46,7 @@ from odradek.storage.types import TopicPartition
 KEPT_SUFFIX = ".kept"
 """Marks a journal file that may hold the only copy of some records, but is not replayed again."""
 KEPT_ADVICE = (
-    "records from the last minute before a power failure may be missing, but a killed process loses none; "
+    "records from the last minute before a power failure, or the latest ones of a killed busy broker, may be missing; "
     "send any missing records again, and then move the file out of the log directory"
 )
 MAX_BUFFERED_BYTES = 8 * 1024 * 1024

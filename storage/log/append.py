@@ -24,6 +24,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
+from odradek._compiled import mypyc_attr
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import (
     CONTROL_BIT,
@@ -45,6 +46,7 @@ from odradek.protocol.records.batch import (
     parse_prefix,
     patch_offset_and_epoch,
     patch_timestamps,
+    to_bytes,
 )
 from odradek.protocol.records.control import EndTxnMarker
 from odradek.protocol.records.crc import crc32c
@@ -66,7 +68,12 @@ from odradek.storage.log.state import LogState
 from odradek.storage.log.validator import ValidatedBatch, validate
 from odradek.storage.producers.state import MANY_PRODUCERS, BatchMetadata
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, BatchLocation
-from odradek.storage.segment.log_file import ProducerBatchFilter, has_valid_crc, parse_header_any_magic
+from odradek.storage.segment.log_file import (
+    MAX_COALESCED_BYTES,
+    ProducerBatchFilter,
+    has_valid_crc,
+    parse_header_any_magic,
+)
 from odradek.storage.segment.segment import LogSegment, check_index_size
 from odradek.storage.types import AppendOrigin
 
@@ -196,6 +203,7 @@ class BatchSet:
         return position
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class AppendResult:
     """The inclusive offset range of an append. For a duplicate, the range of the original batch.
 
@@ -328,6 +336,7 @@ class LogAppender:
         leader_epoch: int,
         origin: AppendOrigin,
         validated: ValidatedBatch | None = None,
+        may_coalesce: bool = False,
     ) -> AppendResult:
         """Atomically append one batch as the leader, without flushing. See `PartitionLog.append`."""
         state = self._state
@@ -340,11 +349,15 @@ class LogAppender:
         batch = records if rewritten is None else rewritten
         if isinstance(batch, bytes) or (not isinstance(batch, bytearray) and batch.readonly):
             batch = bytearray(batch)
-        append_time_ms = NO_TIMESTAMP
-        if header.attributes & LOG_APPEND_TIME_BIT:
-            append_time_ms = state.clock.now_ms()
-            if append_time_ms != header.max_timestamp:
-                header = patch_timestamps(batch, 0, header, header.attributes, append_time_ms)
+        delivery, append_time_ms = state.delivery, NO_TIMESTAMP
+        has_append_time = header.attributes & LOG_APPEND_TIME_BIT != 0
+        now_ms = validated.time_ms
+        if has_append_time or delivery is not None or not now_ms:  # the other uses need no exact time
+            now_ms = state.clock.now_ms()
+        if has_append_time:
+            append_time_ms = now_ms
+            if now_ms != header.max_timestamp:
+                header = patch_timestamps(batch, 0, header, header.attributes, now_ms)
         size, segment_bytes = len(batch), config.segment_bytes
         if size > segment_bytes:
             raise RecordListTooLarge(size, segment_bytes)
@@ -353,8 +366,7 @@ class LogAppender:
         base_offset = offsets.log_end_offset
         last_offset = base_offset + header.last_offset_delta
         max_timestamp = header.max_timestamp
-        delivery = state.delivery
-        now_ms = 0 if delivery is None else state.clock.now_ms()
+        may_coalesce = may_coalesce and 2 * size <= MAX_COALESCED_BYTES and delivery is None
         if delivery is not None and origin is _CLIENT:
             try:
                 delivery.validate_timestamp(max_timestamp, now_ms)
@@ -388,6 +400,7 @@ class LogAppender:
             return self._on_duplicate(header, duplicate)
 
         _pack_offset_length_epoch_into(batch, 0, base_offset, header.batch_length, leader_epoch)
+        stored: Buffer = to_bytes(batch) if may_coalesce else batch  # the segment and the journal share this copy
         epochs = state.epochs
         if leader_epoch != epochs.latest_epoch:
             epochs.assign(leader_epoch, base_offset)
@@ -396,7 +409,7 @@ class LogAppender:
                 self._prepare_abort(segment, header.producer_id)
             if size > state.write_queue.max_inline_bytes and origin is _CLIENT:
                 self._prepare_large_append(segment, batch, validated)
-            segment.append(batch, size, last_offset, max_timestamp)
+            segment.append(stored, size, last_offset, max_timestamp, may_coalesce)
         except (OSError, CorruptIndex) as error:
             state.producers.on_append_failed(header, state.clock.now_ms())
             raise self._undo_append(segment, segment_size, base_offset, error) from error
@@ -404,7 +417,8 @@ class LogAppender:
             written = header._replace(base_offset=base_offset, partition_leader_epoch=leader_epoch)
             self._update_producer_state(segment, written, marker)
         elif has_producer:
-            state.producers.append_at(header, base_offset, state.clock.now_ms())
+            state.producers.append_at(header, base_offset, now_ms)
+        segment.appended_ms = now_ms
         offsets.log_end_offset = state.producers.map_end_offset = last_offset + 1
         if delivery is not None:
             delivery.on_append(segment, segment_size, base_offset, last_offset, max_timestamp, now_ms)
@@ -412,7 +426,7 @@ class LogAppender:
         if segment_size + size >= segment.writeback_threshold:
             state.on_writeback_due()
         return AppendResult(
-            base_offset, last_offset, append_time_ms, offsets.log_start_offset, is_duplicate=False, batch=batch
+            base_offset, last_offset, append_time_ms, offsets.log_start_offset, is_duplicate=False, batch=stored
         )
 
     def append_batches(self, records: Buffer, *, leader_epoch: int, origin: AppendOrigin) -> AppendResult:

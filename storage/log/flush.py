@@ -319,9 +319,10 @@ class LogDurability:
             A plan to run and then pass to `on_flush_completed` or `on_flush_failed`, or None if nothing is dirty.
 
         Raises:
-            StorageFailure: A file cannot be opened.
+            StorageFailure: A file cannot be opened or written.
         """
         state = self._state
+        state.write_coalesced()
         skips_indexes = (
             may_skip_indexes
             and not state.is_dir_dirty

@@ -430,6 +430,7 @@ class PartitionLog:
         leader_epoch: int,
         origin: AppendOrigin = AppendOrigin.CLIENT,
         validated: ValidatedBatch | None = None,
+        may_coalesce: bool = False,
     ) -> AppendResult:
         """Append records atomically. On error the log is unchanged.
 
@@ -441,6 +442,8 @@ class PartitionLog:
             leader_epoch: Epoch to write into the batches. Ignored for REPLICATION.
             origin: Source of the records, which determines validation.
             validated: Result of an earlier `validate` of these records, or None to validate here.
+            may_coalesce: Whether the batch may stay in memory until `write_coalesced`, a flush or a later append. The
+                caller must not acknowledge it before it is in a journal or flushed.
 
         Returns:
             The assigned offsets, or the original offsets of a duplicate.
@@ -453,7 +456,14 @@ class PartitionLog:
         """
         if origin is _REPLICATION or (origin is _RAFT and _first_batch_size(records) != len(records)):
             return self._appender.append_batches(records, leader_epoch=leader_epoch, origin=origin)
-        return self._appender.append(records, leader_epoch=leader_epoch, origin=origin, validated=validated)
+        return self._appender.append(
+            records, leader_epoch=leader_epoch, origin=origin, validated=validated, may_coalesce=may_coalesce
+        )
+
+    def write_coalesced(self) -> None:
+        """Write the batches that `append` has kept in memory, unless the log is closed. May raise StorageFailure."""
+        if not self._state.is_closed:
+            self._state.write_coalesced()
 
     def advance_high_watermark(self, offset: int) -> bool:
         """Advance the high watermark, at most to the first offset whose direct I/O write is still pending.
@@ -573,6 +583,7 @@ class PartitionLog:
 
         Raises:
             LogClosed: The log is closed.
+            StorageFailure: The coalesced appends cannot be written.
         """
         self._state.ensure_open()
         return plan_timestamp_search(self._state, timestamp, max_offset)
@@ -588,6 +599,7 @@ class PartitionLog:
 
         Raises:
             LogClosed: The log is closed.
+            StorageFailure: The coalesced appends cannot be written.
         """
         self._state.ensure_open()
         return plan_max_timestamp_search(self._state, max_offset)

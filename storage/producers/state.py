@@ -10,6 +10,7 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple, final
 
+from odradek._compiled import mypyc_attr
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import (
     CONTROL_BIT,
@@ -53,6 +54,7 @@ _REPLICATION: Final = AppendOrigin.REPLICATION
 
 
 @final
+@mypyc_attr(acyclic=True, free_list_len=1)
 class BatchMetadata:
     """The fields of an appended batch that duplicate detection needs.
 

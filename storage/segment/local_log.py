@@ -224,6 +224,13 @@ class LocalLog:
         if self.is_closed:
             raise LogClosed(f"the log of {self.tp} is closed")
 
+    def write_coalesced(self) -> None:
+        """Write the appends that the active segment has coalesced, or raise StorageFailure."""
+        try:
+            self.segments.active.log.write_coalesced()
+        except OSError as error:
+            raise StorageFailure(f"cannot append: {error}", self.segments.active.log.path) from error
+
     def cache_position(self, offset: int, segment: LogSegment, position: int) -> None:
         """Cache the location of the first batch that ends at or above `offset`.
 

@@ -7,6 +7,9 @@ A preallocated file reserves space before its first append and uses direct I/O i
 `direct_io`). Reads, fsyncs and truncations always use a second handle without O_DIRECT. Direct writes can be deferred:
 the appends then stay in memory, "unwritten", until another thread writes them. A buffered file defers its writes in the
 same way after a very large batch, until all of its appends are written.
+
+A buffered file can also coalesce the small appends that a journal protects, and write them with one system call. Unlike
+unwritten appends, they can be acknowledged and read. `write_coalesced` must precede any use of the file by its path.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import logging
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Set
+from contextlib import suppress
 from struct import Struct
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, final
 from zlib import crc32
@@ -33,6 +37,7 @@ from odradek.protocol.records.batch import (
     MIN_LEGACY_LENGTH,
     BatchHeader,
     header_from_fields,
+    to_bytes,
 )
 from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.crc import crc32c
@@ -41,7 +46,7 @@ from odradek.protocol.records.varint import read_int32, read_int64
 from odradek.protocol.records.view import RecordView, view_records
 from odradek.storage.env.fs import Buffer, DirectFile, File, FileSystem
 from odradek.storage.env.sectors import BadSector, salvage
-from odradek.storage.errors import DISK_FAILURE_ERRNOS
+from odradek.storage.errors import DISK_FAILURE_ERRNOS, DiskFull
 from odradek.storage.segment.direct_io import MAX_COPIED_BYTES, DirectAppender, DirectWrite, try_reserve
 from odradek.storage.segment.open_files import OpenSegmentHandle
 from odradek.storage.segment.region import FileRegion, MemoryRegion, Region
@@ -52,6 +57,7 @@ if TYPE_CHECKING:
 
 HEADER_WINDOW_BYTES: Final = 8192  # two index intervals, so a scan from an index entry usually needs one read
 BATCH_WINDOW_BYTES: Final = 1 << 20  # recovery and replay read whole batches
+MAX_COALESCED_BYTES: Final = 32 * 1024
 _ANY_BATCH_BYTES: Final = 1 << 32
 _CRC_COPY_BYTES: Final = 8192  # below this size, copying a batch costs less than creating a memoryview
 
@@ -116,6 +122,8 @@ class LogFile:
     """
 
     __slots__ = (
+        "_coalesced",
+        "_coalesced_bytes",
         "_fs",
         "_has_reserved_space",
         "_queue",
@@ -150,6 +158,8 @@ class LogFile:
         self.target: AppendTarget | None = None  # the file, or self while there is a `direct_appender`
         self.direct_appender: DirectAppender | None = None  # set during direct I/O or deferred buffered writes
         self._has_reserved_space = False  # whether `trim` has preallocated space to free
+        self._coalesced: list[bytes] | None = None  # the last appends, which are not in the file yet
+        self._coalesced_bytes = 0
         self.open_segment_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
 
     def open(self, *, create: bool = False) -> File:
@@ -172,15 +182,32 @@ class LogFile:
 
     # --- append ---
 
-    def append(self, data: Buffer) -> int:
+    def append(self, data: Buffer, may_coalesce: bool = False) -> int:
         """Append `data` and return its start position. On failure the logical size is unchanged."""
-        position = self.size
-        (self.target or self.open_target()).write_at(data, position)
-        self.size = position + len(data)
+        position, size = self.size, len(data)
+        target = self.open_target() if self.target is None else self.target
+        may_coalesce = may_coalesce and self.direct_appender is None
+        if not may_coalesce or self._coalesced_bytes + size > MAX_COALESCED_BYTES:
+            self.write_coalesced()
+        if may_coalesce:
+            if self._coalesced is None:
+                self._coalesced = []
+            self._coalesced.append(to_bytes(data))
+            self._coalesced_bytes += size
+        else:
+            target.write_at(data, position)
+        self.size = position + size
         return position
+
+    def write_coalesced(self) -> None:
+        """Write the coalesced appends. After an OSError, they remain readable and the call can be repeated."""
+        if self._coalesced is not None:
+            self.open().write_at(b"".join(self._coalesced), self.size - self._coalesced_bytes)
+            self._coalesced, self._coalesced_bytes = None, 0
 
     def open_target(self) -> AppendTarget:
         """Choose direct or buffered I/O for the following appends and return the target. May raise OSError."""
+        self.write_coalesced()
         file = self.open()
         self.target = file
         if self.preallocation is not None:
@@ -214,6 +241,7 @@ class LogFile:
 
     def _ensure_appender(self) -> DirectAppender:
         if self.direct_appender is None:
+            self.write_coalesced()
             self.direct_appender = DirectAppender(self.open(), None, self.size, reserve_bytes=0, cache_bytes=0)
             self.target = self
         return self.direct_appender
@@ -321,6 +349,11 @@ class LogFile:
         appender = self.direct_appender
         if appender is not None and (position >= appender.cache.start or end > appender.written_bytes):
             return MemoryRegion(appender.read(position, end), position)
+        if position < self.size - self._coalesced_bytes < end:
+            with suppress(DiskFull):  # consumers continue on a full disk
+                self.write_coalesced()
+        if end > self.size - self._coalesced_bytes:
+            return MemoryRegion(self.read(position, end - position), position)
         return FileRegion(self.file or self.open(), position, end - position)
 
     def read(self, position: int, size: int) -> bytes:
@@ -333,7 +366,12 @@ class LogFile:
         size = min(size, self.size - position)
         if self.direct_appender is not None:
             return self.direct_appender.read(position, position + size)
-        return (self.file or self.open()).read_at(size, position)
+        file_bytes = self.size - self._coalesced_bytes - position  # negative if the range starts in memory
+        if self._coalesced is None or size <= file_bytes:
+            return (self.file or self.open()).read_at(size, position)
+        self._coalesced = [b"".join(self._coalesced)]
+        head = self.open().read_at(file_bytes, position) if file_bytes > 0 else b""
+        return head if len(head) < file_bytes else head + self._coalesced[0][max(-file_bytes, 0) : size - file_bytes]
 
     def salvage(self, position: int, size: int) -> bytes:
         """Like `read`, but with invalid bytes in place of bad sectors, which are added to `bad_blocks`."""
@@ -509,7 +547,9 @@ class LogFile:
         """
         appender = self.direct_appender
         if appender is None:
-            self.open().truncate(size)
+            kept = b"".join(self._coalesced or [])[: max(size - self.size + self._coalesced_bytes, 0)]
+            self.open().truncate(size - len(kept))
+            self._coalesced, self._coalesced_bytes = [kept] if kept else None, len(kept)
         elif not appender.try_truncate_unwritten(size):
             self.open().truncate(size)
             appender.rewind(size)
@@ -518,7 +558,7 @@ class LogFile:
             self._dequeue()
 
     def close(self) -> None:
-        """Close the file and discard unwritten appends.
+        """Close the file and discard unwritten appends. Coalesced appends stay in memory.
 
         The descriptor stays open while a region or flush still uses it.
         """

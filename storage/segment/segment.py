@@ -352,6 +352,7 @@ class LogSegment:
 
     def seal(self) -> None:
         """Make the segment inactive: write the final time index entry and trim the files."""
+        self.log.write_coalesced()
         self.txn_index.write_pending()
         if self.log.is_direct:
             self.page_cache_position = self.log.size
@@ -374,7 +375,9 @@ class LogSegment:
 
     # --- append ---
 
-    def append(self, batch: Buffer, size: int, last_offset: int, max_timestamp: int) -> None:
+    def append(
+        self, batch: Buffer, size: int, last_offset: int, max_timestamp: int, may_coalesce: bool = False
+    ) -> None:
         """Write one batch. The caller must validate it first and call `undo_append` on failure.
 
         Args:
@@ -382,11 +385,9 @@ class LogSegment:
             size: Length of `batch` in bytes.
             last_offset: Last offset of the batch, inclusive.
             max_timestamp: Max timestamp of the batch, or -1.
+            may_coalesce: Whether the write may wait for later batches. See `odradek.storage.segment.log_file`.
         """
-        log = self.log
-        position = log.size
-        (log.target or log.open_target()).write_at(batch, position)
-        log.size = position + size
+        position = self.log.append(batch, may_coalesce)
         if max_timestamp > self.largest_timestamp:
             self.largest_timestamp = max_timestamp
             self.offset_of_largest_timestamp = last_offset

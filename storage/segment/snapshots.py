@@ -19,11 +19,13 @@ from odradek.storage.segment.segment import LogSegment, SegmentSnapshot
 
 
 class LogSnapshot:
-    """An immutable snapshot of the segments that a background read uses."""
+    """An immutable snapshot of the segments that a background read uses. Creating it may raise StorageFailure."""
 
     __slots__ = ("_segments", "_truncation_count", "path", "segment_snapshots")
 
     def __init__(self, log: LocalLog, segments: Sequence[LogSegment]) -> None:
+        if any(segment.is_active for segment in segments):
+            log.write_coalesced()
         self.path = log.path
         self.segment_snapshots = [segment.snapshot() for segment in segments]
         self._segments = segments  # Used only by `is_valid`, on the event loop thread.

@@ -14,6 +14,7 @@ from odradek.broker.tools.verify.verifier import LogDirVerifier
 from odradek.storage.env.posix import PosixFileSystem
 from tests.support.brokers.process import BrokerProcess
 from tests.support.clients import cli
+from tests.support.clients.raw_client import produce_values
 from tests.support.faults.damage import Damage, Image, locate_batches, log_batches, read_image, repair
 from tests.support.formats import batches
 
@@ -76,6 +77,25 @@ def test_verify_checks_the_logs_as_they_are_after_the_replay(cut, tmp_path, monk
     assert not report.error_count and "journal-replay" in kinds and "batch-torn" not in kinds
     assert [result.end_offset for result in report.results if result.tp.topic == "t"] == [BATCH_COUNT] * len(LOGS)
     assert read_image(root) == cut
+
+
+def test_a_busy_broker_that_is_killed_keeps_the_records_of_every_acks(broker_factory):
+    """At this rate, the broker coalesces the segment writes of acks=all."""
+    broker, partitions, acks = broker_factory(), range(150), [-1] * 8 + [1, -1, -1, 1]
+    with broker.connect() as client:
+        client.create_topic("t", len(partitions))
+        for number, each in enumerate(acks):
+            selected = partitions[::2] if number == len(acks) - 1 else partitions
+            values = produce_values("t", dict.fromkeys(selected, batches.from_values(str(number))), each, None)
+            [topic] = client.request("produce", 9, **values).responses
+            assert not any(partition.error_code for partition in topic.partition_responses)
+        broker.kill()
+    assert not list_errors(broker.data_directory)
+    broker.start()
+    with broker.connect() as client:
+        for index in partitions:
+            stored = batches.parse_records(client.fetch("t", 0, index).records)
+            assert [int(record.value) for record in stored] == list(range(len(acks) - index % 2))
 
 
 def test_repair_replays_the_journal_before_it_rewrites_a_segment(killed, cut, tmp_path):

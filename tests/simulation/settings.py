@@ -118,6 +118,7 @@ CONSTANTS = {
     "broker.partition.journal.GENERATION_BYTES_PER_LOG": (KIB,),
     "broker.partition.journal.MAX_BATCH_BYTES": (150, 500),
     "storage.journal.replay.MAX_BUFFERED_BYTES": (300,),
+    "broker.partition.journal.MIN_COALESCING_APPENDS": (0,),
 }
 """Sizes that have no config key, and that only gigabytes of data or thousands of partitions would otherwise reach."""
 

@@ -33,10 +33,10 @@ def acknowledge_when_the_write_starts() -> None:
 
 
 def checkpoint_without_flushing() -> None:
-    async def flush_log(*_: object) -> bool:
+    async def flush_logs(*_: object) -> bool:
         return True
 
-    Journal._flush_log = flush_log
+    Journal._flush_logs = flush_logs
     files.MAX_FILE_BYTES = 2 * files.BLOCK_BYTES  # for frequent checkpoints
 
 
@@ -69,7 +69,7 @@ BUGS = [
     (checkpoint_without_flushing, "journal", "has lost the durable offsets"),
     (replay_by_topic_name, "journal", "has records of a deleted topic|has lost the durable|rejected its own journal"),
     (leave_offset_commits_in_the_buffer, "consumer-group", "had been overwritten"),
-    (trust_the_page_cache, "journal", "has lost the durable offsets"),
+    (trust_the_page_cache, "journal", "has lost the durable offsets|has lost records that it had flushed"),
 ]
 SPECIFIC_FAULTS = {acknowledge_when_the_write_starts: "power-failure-during-sync", trust_the_page_cache: "write-error"}
 

@@ -150,6 +150,7 @@ class BackupStream:
                 partition = source.partitions.find((name, index))
                 if partition is None or (log := partition.log).topic_id != topic.topic_id:
                     return None
+                log.write_coalesced()
                 cut.logs.append(log_cut := LogCut(log))
                 cut.cleaner_offsets.append(source.logs.cleaner_checkpoint(log.tp))
                 held_files[log.disk].hold(log_cut.directory)

@@ -57,7 +57,7 @@ def test_each_journal_write_is_recorded(tmp_path: Path) -> None:
     metrics.register_dirs((str(tmp_path),))
     with closing(JournalFile(PosixFileSystem(metrics.run), str(tmp_path), generation=1)) as file:
         for sequence in range(10):
-            file.write(create_frame() + b"entry", sequence * BLOCK_BYTES, sequence)
+            file.write(create_frame([b"entry"]), sequence * BLOCK_BYTES, sequence)
     assert sum(metrics.latency_by_dir[str(tmp_path)].counts) == 10 + 1  # the directory is synced once
 
 

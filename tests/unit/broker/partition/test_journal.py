@@ -21,6 +21,7 @@ from odradek.broker.partition.journal import (
     MAX_BATCH_BYTES,
     MAX_BUFFER_BYTES,
     MAX_COMMIT_DELAY_S,
+    MAX_LOGS_PER_FLUSH,
     MIN_GENERATION_BYTES,
     SLOW_SYNC_COUNT,
 )
@@ -291,6 +292,23 @@ async def test_every_step_of_a_checkpoint_under_traffic_is_safe(node):
         await settle()
         node.check_power_failures(quiet, busy)
     await checkpoint
+
+
+async def test_a_checkpoint_flushes_several_logs_with_each_executor_call(node):
+    partitions = [await node.create_topic(f"t{number}") for number in range(4 * MAX_LOGS_PER_FLUSH)]
+    for partition in partitions:
+        await node.produce(partition)
+    node.hold_flushes()
+    checkpoint = asyncio.ensure_future(node.journal.checkpoint())
+    await node.run_until(lambda: node.disk.flusher.running_count == len(partitions))
+    await settle()
+    assert len(node.executors.waiting) == 4
+    node.append(partitions[1], bytes(MAX_BATCH_BYTES))  # needs another flush
+    await node.release()
+    await checkpoint
+    await node.wait_for_acknowledgement(partitions[1])
+    assert all(partition.log.recovery_point == partition.log.log_end_offset for partition in partitions)
+    node.check_power_failures(*partitions)
 
 
 async def test_a_busy_journal_overwrites_its_files_without_growing_them(node):

@@ -28,7 +28,7 @@ FS = PosixFileSystem()
 def write_frames(file: JournalFile, sequences: range, synced: list[int], size: int = 10) -> None:
     """Write frames of one entry, whose offset is the frame's sequence number."""
     for index, sequence in enumerate(sequences):
-        frame = create_frame() + ENTRY_HEADER.pack(bytes(16), 0, sequence, 0, 0, size) + b"v" * size
+        frame = create_frame([ENTRY_HEADER.pack(bytes(16), 0, sequence, 0, 0, size), b"v" * size])
         file.write(frame, index * round_up_to_blocks(len(frame)), sequence)
         synced.append(sequence)
 
