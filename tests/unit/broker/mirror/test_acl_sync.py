@@ -5,6 +5,7 @@ from types import SimpleNamespace as Fields
 import pytest
 
 from odradek.broker.client.errors import ClientError
+from odradek.broker.metadata.access import AclTable
 from odradek.broker.metadata.image import MIRROR_TOPIC_RESOURCE
 from odradek.broker.mirror import acls
 from odradek.broker.mirror.model import MirrorState, MirrorTopic
@@ -28,7 +29,7 @@ class Clusters:
     broker_ids = (1,)
 
     def __init__(self):
-        self.stored, self.history, self.source_acls = {}, [], []
+        self.stored, self.history, self.source_acls = AclTable({}), [], []
         self.image = Fields(access=Fields(acls=self.stored), configs={}, features={}, topics_by_id={bytes(16): "topic"})
         for name in TOPICS:
             self.set_state(name, MirrorState.MIRRORING)
@@ -46,8 +47,10 @@ class Clusters:
     async def execute(self, planner, size):
         records, result, *_ = planner(self.image)
         for record in records:
-            if self.stored.pop(record.id, None) is None:
-                self.stored[record.id] = Acl(*(getattr(record, field) for field in Acl._fields))
+            if record.id in self.stored:
+                self.stored.remove(record.id)
+            else:
+                self.stored.add(record.id, Acl(*(getattr(record, field) for field in Acl._fields)))
         self.history.append(set(self.stored.values()))
         return result
 
@@ -81,7 +84,7 @@ async def test_acls_are_narrowed_to_the_mirrored_resources(groups, source, copie
 
 async def test_local_acls_and_those_of_promoted_topics_are_kept():
     clusters = Clusters()
-    clusters.stored[b"local"] = parse("allow topic a1")
+    clusters.stored.add(b"local", parse("allow topic a1"))
     await clusters.sync(parse("allow topic *"))
     clusters.set_state("b", MirrorState.STOPPED)
     assert await clusters.sync(parse("deny topic b")) == [parse("allow topic a1"), parse("allow topic b")]
