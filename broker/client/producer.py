@@ -54,6 +54,8 @@ from odradek.protocol.records.partitioner import partition_for_key
 KEY_CACHE_SIZE = 8192
 MAX_IN_FLIGHT = 5
 """Maximum in-flight requests per broker. A broker detects duplicates only among a producer's last five batches."""
+MAX_READY_BATCHES = 64
+"""The number of closed batches at which `send` starts to send them, because each request scans all of them."""
 RECORD_OVERHEAD_BYTES = 16
 MAX_SEQUENCE = (1 << 31) - 1
 NO_PRODUCER_ID_AND_EPOCH = (-1, -1)
@@ -278,6 +280,8 @@ class TopicProducer:
             batch.estimated_size_bytes += positions[stop] - positions[start]
             if stop < end:
                 self._close_batch(batch)
+                if len(self._ready_batches) >= MAX_READY_BATCHES:
+                    self._send_ready_batches()
             start = stop
 
     def flush(self) -> None:

@@ -7,7 +7,7 @@ import pytest
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import ResponseError
-from odradek.broker.client.producer import TopicProducer, TopicProducerConfig
+from odradek.broker.client.producer import MAX_READY_BATCHES, TopicProducer, TopicProducerConfig
 from odradek.broker.client.record_columns import RecordColumns
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
@@ -224,6 +224,20 @@ def test_a_request_stops_growing_at_the_size_limit_and_keeps_the_order():
         requests = broker.requests(ApiKey.PRODUCE)
     assert broker.log == {partition: values(200)[partition::10] for partition in range(10)}
     assert max(len(request.message.topic_data[0].partition_data) for request in requests) == 3
+
+
+def test_a_block_of_many_batches_is_sent_before_all_of_them_are_built():
+    count, request_counts = 2 * MAX_READY_BATCHES, []
+    with FakeBroker(0, 0, "lost") as broker, ClusterClient(broker.address) as client:
+
+        def now_ms():  # called for each new batch
+            request_counts.append(len(broker.requests(ApiKey.PRODUCE)))
+            return 1000
+
+        with TopicProducer(client, "t", TopicProducerConfig(batch_size_bytes=1, now_ms=now_ms)) as producer:
+            producer.send(RecordColumns.from_values(values(count)))
+    assert broker.log[0] == values(count)
+    assert request_counts[MAX_READY_BATCHES] > 0
 
 
 def test_waits_for_topic_creation():
