@@ -27,6 +27,8 @@ _BYTE_ESCAPE = re.compile(rb"\\x([0-9a-fA-F]{2})")
 _NON_STRING_BYTES = b"{}[],:+-.0123456789eE true false null NaN Infinity".replace(b" ", b"")
 """The bytes that compact JSON has outside its strings."""
 _MAX_ESCAPE_BYTES = len(rb"\uffff")
+_MAX_LISTED_ESCAPES = 8
+"""A pattern tries each of its alternatives at every escape in the data."""
 _DECODER, _COLUMN_ENCODER = json.JSONDecoder(parse_float=parse_number), json.JSONEncoder(ensure_ascii=False)
 
 
@@ -179,7 +181,7 @@ class ContentFilter:
         """Return whether the data contains the text, either literally or with JSON escapes."""
         if _contains(data, self.texts):
             return True
-        if not self._escapes.search(data) or not may_parse(data):
+        if b"\\" not in data or not may_parse(data) or not self._escapes.search(data):  # the search is the slowest
             return False
         try:
             normalized = json.dumps(_parse(data), ensure_ascii=False, separators=(",", ":"))
@@ -279,10 +281,11 @@ def _compile_escapes(texts: tuple[bytes, ...]) -> re.Pattern[bytes]:
     """Return a pattern for the escapes of which JSON has one if it contains a text only after it is normalized."""
     if re.search(rb'["/\\\x00-\x1f]', b"".join(texts)):
         return re.compile(rb"\\")
-    if not all(text.strip(_NON_STRING_BYTES) for text in texts):  # it may span several values, or be in a number
+    characters = {each for text in texts for each in text.decode(errors="surrogateescape") if not each.isascii()}
+    may_be_outside_strings = not all(text.strip(_NON_STRING_BYTES) for text in texts)
+    if may_be_outside_strings or len(characters) > _MAX_LISTED_ESCAPES:
         return re.compile(rb"\\u")
     # Escapes of other characters cannot produce the text. Those of ASCII can, because some are normalized to others.
-    characters = {each for text in texts for each in text.decode(errors="surrogateescape") if not each.isascii()}
     units = sorted(each.encode("utf-16-be", "surrogatepass")[:2].hex() for each in characters)
     return re.compile(rb"\\u(?i:%s)" % "|".join(["00[0-7]", *units]).encode())
 

@@ -150,6 +150,20 @@ def test_equality_does_not_parse_a_value_without_the_operand() -> None:
         assert conditions.has_field(ORDER) is False
 
 
+def test_value_that_is_too_large_to_parse_is_not_searched_for_escapes() -> None:
+    conditions = ContentFilter(text="Zoë")
+    with mock.patch.object(conditions, "_escapes", None):
+        assert not conditions.has_text(rb'"Zo\u00eb"', may_parse=lambda data: False)
+
+
+def test_long_text_does_not_make_a_long_pattern() -> None:
+    text = "".join(map(chr, range(0x4E00, 0x4F00)))
+    conditions, data = ContentFilter(text=text), json.dumps(text).encode()
+    needles = conditions.find_needles(decodes_schemas=False)
+    assert len(needles.escapes.pattern) < 100
+    assert needles.occur_in(data, 0, len(data)) and conditions.has_text(data)
+
+
 def test_columns() -> None:
     conditions = ContentFilter(columns="status, count, missing, join(',', items.sku), items.n")
     assert conditions.select_columns(ORDER) == [b"paid", b"0", b"", b"A-1,B", b"[1, 5]"]
