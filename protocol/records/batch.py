@@ -123,6 +123,9 @@ class BatchHeader:
     def __hash__(self) -> int:
         return hash(_get_fields(self))
 
+    def __reduce__(self) -> tuple[type[BatchHeader], tuple[int, ...]]:
+        return BatchHeader, _get_fields(self)  # a compiled class cannot be copied without its arguments
+
     def __repr__(self) -> str:
         return f"BatchHeader{_get_fields(self)}"
 

@@ -1,5 +1,8 @@
 """Record batch v2: golden bytes, CRC, in-place updates, iteration and control records."""
 
+import copy
+import pickle
+
 import pytest
 
 from odradek.protocol.records.batch import (
@@ -186,3 +189,9 @@ def test_empty_batch_has_header_size():
 def test_read_header_agrees_with_the_struct(rng) -> None:
     for data in (bytes(HEADER.size), b"\xff" * HEADER.size, *(rng.randbytes(HEADER.size) for _ in range(200))):
         assert tuple(read_header(data)) == HEADER.unpack(data)
+
+
+def test_header_is_a_value() -> None:
+    header = parse_header(ONE_RECORD)
+    assert {copy.deepcopy(header), pickle.loads(pickle.dumps(header)), header._replace()} == {header}
+    assert header._replace(base_offset=5) != header
