@@ -129,11 +129,13 @@ class BatchHeader:
     def __repr__(self) -> str:
         return f"BatchHeader{_get_fields(self)}"
 
+    def _asdict(self) -> dict[str, int]:
+        """Return the fields by name, like a named tuple."""
+        return dict(zip(_FIELD_NAMES, _get_fields(self), strict=True))
+
     def _replace(self, **changes: int) -> BatchHeader:
         """Return a copy with some fields changed, like a named tuple."""
-        fields = [changes.pop(name, value) for name, value in zip(_FIELD_NAMES, _get_fields(self), strict=True)]
-        assert not changes, changes
-        return header_from_fields(fields)
+        return header_from_fields(list((self._asdict() | changes).values()))
 
     @property
     def size_bytes(self) -> int:

@@ -13,6 +13,7 @@ from odradek.broker.web.console.model import BrokerHealth, Overview
 from odradek.broker.web.console.pagination import ROWS_PER_PAGE, ResultPage, top_groups, top_topics
 from odradek.broker.web.console.truncation import truncate_view
 from odradek.broker.web.console.verdict import Verdict
+from odradek.protocol.records.batch import BatchHeader
 
 
 def truncate_overview(overview: Overview) -> Overview:
@@ -44,10 +45,10 @@ def _to_json_value(value: Any) -> Any:
         return {"level": value.level.value} | _to_json_object(value)
     if isinstance(value, dict):
         return {name: _to_json_value(field) for name, field in value.items()}
-    if isinstance(value, tuple):
+    if isinstance(value, (tuple, BatchHeader)):
         return _to_json_object(value) if hasattr(value, "_asdict") else [_to_json_value(item) for item in value]
     return value.value if isinstance(value, Enum) else value
 
 
 def _to_json_object(value: Any) -> dict[str, Any]:
-    return {name: _to_json_value(field) for name, field in zip(value._fields, value, strict=True)}
+    return {name: _to_json_value(field) for name, field in value._asdict().items()}

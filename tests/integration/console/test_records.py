@@ -147,6 +147,8 @@ def test_sending_again_keeps_every_byte(deployment: Deployment, user_page: Page)
     deployment.allow(topic, TOPIC_READ)
     for offset in range(len(pairs)):
         page.goto(f"/topics/{topic}/record?partition=1&offset={offset}")
+        batch = page.request.get(page.url, headers={"Accept": "application/json"}).json()["batch"]
+        assert (batch["base_offset"], batch["record_count"]) == (0, len(pairs))
         page.get_by_role("link", name="Edit and send again").click()
         page.get_by_role("button", name="Produce record").click()
         expect(page.locator(".banner.ok")).to_contain_text("partition 1")
