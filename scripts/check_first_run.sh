@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the README's commands in a fresh clone of HEAD, which has no development tools and no compiled modules.
 set -euo pipefail
+[[ ${FULL:-} ]] || export PYTEST_ADDOPTS=--ignore=tests/conformance # the slowest part of the quick suite
 unset CI FULL PURE ODRADEK_PURE MAKEFLAGS MAKELEVEL
 
 clone=$(mktemp -d)

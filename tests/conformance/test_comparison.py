@@ -10,7 +10,7 @@ from tests.bench.harness.brokers import SIDES
 from tests.bench.kafka import results
 from tests.support.brokers.process import ROOT
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.full, pytest.mark.jvm]
 
 
 def test_benchmark_measures_both_brokers_and_cleans_up(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ from tests.support.clients.streams_groups import (
 from tests.support.formats import batches
 from tests.support.services import java
 
-pytestmark = [pytest.mark.jvm, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.jvm, pytest.mark.timeout(900)]
 
 PROPERTIES = {
     **IMMEDIATE_ASSIGNMENT,

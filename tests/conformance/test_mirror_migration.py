@@ -47,7 +47,7 @@ from tests.support.formats import batches
 from tests.support.runner.sweeps import IS_FULL_SIZE, sized
 from tests.support.services.mirror_maker import build_reverse_config, guide_code, running_mirror_maker
 
-pytestmark = [pytest.mark.jvm, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.jvm, pytest.mark.timeout(900)]
 
 KAFKA_NODE_COUNT = sized(1, full=3)
 CLEANER_PROPERTIES = {"log.cleaner.backoff.ms": "500", "log.initial.task.delay.ms": "100"}

@@ -11,7 +11,7 @@ import pytest
 from tests.support.checkers.guides import Terminal, code_blocks
 from tests.support.clients.raw_client import eventually
 
-pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brokers")]
+pytestmark = [pytest.mark.full, pytest.mark.external, pytest.mark.single_node("starts its own brokers")]
 
 SERVE = "odradek serve server.properties"
 FREQUENT_RETENTION = "--override log.initial.task.delay.ms=0 --override log.retention.check.interval.ms=100"

@@ -21,7 +21,7 @@ from tests.support.formats import batches
 from tests.support.runner.sweeps import sized
 from tests.support.services.postgres import Postgres
 
-pytestmark = pytest.mark.external
+pytestmark = [pytest.mark.full, pytest.mark.external]
 
 BANK_PROPERTIES = PROPERTIES | FREQUENT_MAINTENANCE | {"odradek.cluster.wal.inline.bytes.per.second": "10000"}
 """Some commits of the WAL refer to objects, and unreferenced objects are deleted without a delay."""

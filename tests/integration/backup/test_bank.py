@@ -17,6 +17,8 @@ from tests.support.clients.bank import FREQUENT_MAINTENANCE, PARTITIONS, Bank, c
 from tests.support.clients.raw_client import RawClient
 from tests.support.runner.sweeps import sized
 
+pytestmark = pytest.mark.full
+
 
 class MovingBank(Bank):
     """Spreads its topics over two log directories, and moves them."""

@@ -28,7 +28,7 @@ from tests.support.clients.raw_client import eventually
 from tests.support.runner.sweeps import SEED, sized
 from tests.support.services.systemd import CLUSTER_ADDRESSES, HOST_NAME, Server, run_cluster_servers
 
-pytestmark = [pytest.mark.image, pytest.mark.jvm, pytest.mark.timeout(sized(1800, full=7200))]
+pytestmark = [pytest.mark.full, pytest.mark.image, pytest.mark.jvm, pytest.mark.timeout(sized(1800, full=7200))]
 
 HOSTS = FIRST, SECOND, _ = tuple(CLUSTER_ADDRESSES)
 ROLES = PRIMARY, _, _ = ("Leader", "Sync Standby", "Replica")

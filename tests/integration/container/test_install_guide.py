@@ -26,7 +26,7 @@ from tests.support.clients.upgrade_workload import PARTITION_COUNT, TOPICS, Upgr
 from tests.support.runner.sweeps import IS_FULL_SIZE, sized
 from tests.support.services.systemd import HOST_NAME, SERVER_ADDRESS, TIMEOUT_S, Server, run_server
 
-pytestmark = [pytest.mark.image, pytest.mark.jvm, pytest.mark.timeout(sized(1800, full=3600))]
+pytestmark = [pytest.mark.full, pytest.mark.image, pytest.mark.jvm, pytest.mark.timeout(sized(1800, full=3600))]
 
 RELEASE_0_4_0, NEXT_VERSION = "7628f751", "99.0.0"
 LOGIN = "--command-config /srv/odradek/admin.properties"
