@@ -15,6 +15,7 @@ from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages import REQUESTS
 from odradek.testing import EmbeddedBroker
+from odradek.testing.faults import Faults
 from tests.bench import soak
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.faults.large_requests import array_paths, build_request, counts_along, exchange, to_frame
@@ -35,6 +36,8 @@ def cyclic_garbage() -> Iterator[Counter[str]]:
     counts: Counter[str] = Counter()
     with gc_disabled():
         gc.collect()
+        # The fixtures of earlier tests in this process must not become garbage during the block.
+        _fixtures = [item for item in gc.get_objects() if type(item) is Faults]
         yield counts
         gc.set_debug(gc.DEBUG_SAVEALL)
         try:

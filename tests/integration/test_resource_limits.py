@@ -155,7 +155,7 @@ def test_broker_recovers_from_having_no_descriptors(broker_factory):
                 timeout_ms=30_000,
             )
             late = broker.connect()
-            other.send("produce", 9, **produce_values("t", {0: batches.from_values("v", codec=batches.LZ4)}))
+            other.send("produce", 9, **produce_values("t", {0: batches.from_values("v" * 100, codec=batches.LZ4)}))
             other.expect_close()  # the compression library cannot be imported
             eventually(lambda: client.fetch("t", 0).error_code == ErrorCode.KAFKA_STORAGE_ERROR, what="failed fetch")
             eventually(lambda: "limit reached file.descriptors" in broker.log_text(), what="warning")
