@@ -1,4 +1,4 @@
-"""What the reader and the writer of Avro values both know about types."""
+"""Avro type helpers shared by the decoder and the encoder."""
 
 from datetime import datetime, timedelta
 from decimal import Context, Inexact, InvalidOperation
