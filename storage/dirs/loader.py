@@ -106,13 +106,12 @@ class LogDirCloser:
 class LogToLoad:
     """A log found in a log directory, and the result of loading it."""
 
-    __slots__ = ("bytes_to_scan", "corruption", "failure", "is_future", "is_unused", "log", "path", "topic_id", "tp")
+    __slots__ = ("corruption", "failure", "is_future", "is_unused", "log", "path", "topic_id", "tp")
 
     def __init__(self, path: str, tp: TopicPartition, *, is_future: bool) -> None:
         self.path = path
         self.tp = tp
         self.is_future = is_future
-        self.bytes_to_scan = 0  # estimated recovery work; set by discover_logs
         # Set by the worker that loads the log.
         self.log: PartitionLog | None = None
         self.failure: StorageError | None = None
@@ -141,7 +140,7 @@ class LogDirLoader:
         self.failure: StorageFailure | None = None  # directory-level failure
         self.logs_to_load: Sequence[LogToLoad] = ()
         self.log_count = 0
-        self.bytes_to_scan = 0
+        self._unflushed_bytes = 0
         self.paths_to_delete: list[str] = []  # logs whose deletion was interrupted
         self.duplicate_logs: list[LogToLoad] = []  # set by discard_duplicate
         self.recovery_points: Mapping[TopicPartition, int] = {}
@@ -161,6 +160,11 @@ class LogDirLoader:
     def remaining_log_count(self) -> int:
         """Number of logs that are not loaded yet."""
         return len(self._queue) + sum(progress.is_loading for progress in self.worker_progress)
+
+    @property
+    def bytes_to_scan(self) -> int:
+        """The expected total of `scanned_bytes`. It grows while the journal is replayed."""
+        return self._unflushed_bytes + self.log_dir.journal_replay.added_bytes
 
     @property
     def scanned_bytes(self) -> int:
@@ -187,13 +191,11 @@ class LogDirLoader:
             )
             self.logs_to_load = self._find_logs()
             if not self.had_clean_shutdown:
-                for log_to_load in self.logs_to_load:
-                    log_to_load.bytes_to_scan = self._compute_bytes_to_scan(log_to_load)
+                self._unflushed_bytes = sum(map(self._compute_bytes_to_scan, self.logs_to_load))
         except (StorageFailure, OSError) as error:
             self.failure = to_storage_failure("load", error, log_dir.path)
             return
         self.log_count = len(self.logs_to_load)
-        self.bytes_to_scan = sum(log_to_load.bytes_to_scan for log_to_load in self.logs_to_load)
         self._queue.extend(self.logs_to_load)
 
     def mark_in_use(self) -> None:

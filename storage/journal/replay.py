@@ -74,6 +74,7 @@ class JournalReplay:
     Attributes:
         postponed: The logs whose replay has found the disk full. The journal must not change until none is left.
         problem: Why the journal may hold records that were not restored, or an empty string.
+        added_bytes: How much the segments have grown.
         unsynced_logs: The work that waits for `sync_logs`, with its log.
     """
 
@@ -82,7 +83,7 @@ class JournalReplay:
         self._directory = directory
         self.postponed: dict[TopicPartition, ReplayTarget] = {}
         self.problem = ""
-        self.restored_bytes = 0
+        self.restored_bytes = self.added_bytes = 0
         self.unsynced_logs: deque[tuple[ReplayTarget, Callable[[], None]]] = deque()
         self._paths: list[str] = []
         self._incomplete: dict[TopicPartition, ReplayTarget] = {}
@@ -189,6 +190,7 @@ class JournalReplay:
             if replay.is_disk_full:
                 self._incomplete[replay.target.tp] = replay.target
             self.restored_bytes += replay.restored_bytes
+            self.added_bytes += replay.added_bytes
             if replay.has_bad_sector:
                 self.problem = f"the log of {replay.target.tp} has a bad sector"
             if replay.has_diverged:
@@ -210,7 +212,7 @@ class _LogReplay:
         self._base_offsets: list[int] = []
         self._roll_markers: set[int] = set()
         self.unsynced_paths: set[str] = set()
-        self.restored_bytes = 0
+        self.restored_bytes = self.added_bytes = 0
         self.follows_damage = False  # entries may be missing because of a damaged frame
         self.has_diverged = self.is_disk_full = self.has_bad_sector = False
 
@@ -342,6 +344,7 @@ class _LogReplay:
             self.restored_bytes += min(span_end, end) - span_start
         if padded_end > end and file.size() == padded_end:
             file.truncate(end)
+        self.added_bytes += max(end - size, 0)
         self.unsynced_paths.add(file.path)
 
     def _has_later_epoch(self, lost: BatchHeader) -> bool:
