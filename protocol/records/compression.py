@@ -24,8 +24,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from odradek._compiled import mypyc_attr
 from odradek.protocol.records import Buffer
+from odradek.protocol.records.batch import to_bytes
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InlineLimitExceeded, PoolLimitExceeded
-from odradek.protocol.records.varint import read_byte
+from odradek.protocol.records.varint import read_byte, read_int32
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
@@ -81,7 +82,7 @@ _SNAPPY_MAX_RATIO: Final = 22
 """Upper bound on snappy's compression ratio: at best, a 3-byte copy instruction produces 64 bytes."""
 
 _ZSTD_MAGIC: Final = 0xFD2FB528
-_ZSTD_PREFIX: Final = Struct("<IB")  # magic, frame header descriptor
+_ZSTD_SKIPPABLE_MAGIC: Final = 0x184D2A50  # the low four bits are arbitrary
 _ZSTD_HAS_CHECKSUM: Final = 0x04
 _ZSTD_CHECKSUM_SIZE: Final = 4
 _ZSTD_BLOCK_HEADER_SIZE: Final = 3
@@ -274,7 +275,7 @@ def _compress_snappy(data: Buffer, level: int | None) -> bytes:
 
 
 def _decompress_snappy(data: Buffer, output: _Output) -> None:
-    blocks: Iterable[memoryview] = _iter_snappy_blocks(memoryview(data), output)
+    blocks: Iterable[Buffer] = _iter_snappy_blocks(data, output)
     if output.inline:
         blocks = list(blocks)  # check all declared sizes before doing any work
     snappy = _library("snappy")
@@ -285,9 +286,9 @@ def _decompress_snappy(data: Buffer, output: _Output) -> None:
         raise CorruptBatch("snappy block is corrupt") from error
 
 
-def _iter_snappy_blocks(data: memoryview, output: _Output) -> Iterator[memoryview]:
+def _iter_snappy_blocks(data: Buffer, output: _Output) -> Iterator[Buffer]:
     """Yield the blocks of a xerial stream, or a whole raw payload, while their declared sizes fit the output."""
-    if data[: len(XERIAL_MAGIC)].tobytes() != XERIAL_MAGIC:
+    if to_bytes(_slice(data, 0, len(XERIAL_MAGIC))) != XERIAL_MAGIC:
         _check_snappy_size(data, output)
         yield data
         return
@@ -297,26 +298,26 @@ def _iter_snappy_blocks(data: memoryview, output: _Output) -> Iterator[memoryvie
     while position < end:
         if end - position < 4:
             raise CorruptBatch("snappy stream ends inside a block length")
-        size: int = _INT32.unpack_from(data, position)[0]
-        if size < 0 and data[position : position + len(_XERIAL_HEADER)].tobytes() == _XERIAL_HEADER:
+        size: int = read_int32(to_bytes(_slice(data, position, position + 4)), 0)
+        if size < 0 and to_bytes(_slice(data, position, position + len(_XERIAL_HEADER))) == _XERIAL_HEADER:
             output.count_block()
             position += len(_XERIAL_HEADER)  # a concatenated stream
             continue
         position += 4
         if not 0 <= size <= end - position:
             raise CorruptBatch(f"invalid snappy block size {size} with {end - position} bytes remaining")
-        block = data[position : position + size]
+        block = _slice(data, position, position + size)
         output.count_block()
         _check_snappy_size(block, output)
         yield block
         position += size
 
 
-def _check_snappy_size(block: memoryview, output: _Output) -> None:
+def _check_snappy_size(block: Buffer, output: _Output) -> None:
     """Check the size that a raw block declares, which the library allocates up front."""
     size = 0
     for index in range(min(len(block), 5)):
-        byte = block[index]
+        byte: int = read_byte(block, index)
         size |= (byte & 0x7F) << 7 * index
         if byte < 0x80:
             break
@@ -370,7 +371,7 @@ def _try_decompress_lz4_block(frame: Buffer, max_size: int, has_checksum: bool) 
     if not 0 < size <= max_size or _read_uint32_le(frame, end):
         return None
     block_header: int = _read_uint32_le(frame, _LZ4_MIN_HEADER_SIZE)
-    block = frame[start:end] if isinstance(frame, bytes) else memoryview(frame)[start:end]
+    block = _slice(frame, start, end)
     if block_header == size | _LZ4_UNCOMPRESSED_BLOCK:
         content = bytes(block)
     elif block_header == size:
@@ -384,6 +385,11 @@ def _try_decompress_lz4_block(frame: Buffer, max_size: int, has_checksum: bool) 
     if has_checksum and _library("xxhash").xxh32_intdigest(content) != _read_uint32_le(frame, end + _LZ4_WORD_SIZE):
         return None
     return content
+
+
+def _slice(data: Buffer, start: int, end: int) -> Buffer:
+    """Return a part of a payload. Compiled code copies and reads small `bytes` faster than it creates a view."""
+    return data[start:end] if isinstance(data, bytes) and end - start <= _CHUNK_SIZE else memoryview(data)[start:end]
 
 
 def _read_uint32_le(data: Buffer, position: i64) -> i64:
@@ -436,8 +442,8 @@ def _compress_zstd(data: Buffer, level: int | None) -> bytes:
     return frame
 
 
-def _decompress_zstd(payload: Buffer, output: _Output) -> None:
-    data, zstandard = memoryview(payload), _library("zstandard")
+def _decompress_zstd(data: Buffer, output: _Output) -> None:
+    zstandard = _library("zstandard")
     context = getattr(_contexts, "zstd", None)
     if context is None:
         context = _contexts.zstd = zstandard.ZstdDecompressor()
@@ -446,12 +452,12 @@ def _decompress_zstd(payload: Buffer, output: _Output) -> None:
             skippable_size = _zstd_skippable_frame_size(data)
             if skippable_size:
                 output.count_block()
-                data = data[skippable_size:]
+                data = memoryview(data)[skippable_size:]
                 if not data:
                     return
                 continue
             end, max_size = _scan_zstd_frame(data, zstandard.frame_header_size(data), output)
-            frame = data[:end]
+            frame = data if end == len(data) else memoryview(data)[:end]
             content_size: int = zstandard.frame_content_size(frame)
             if content_size >= 0:
                 max_size = content_size
@@ -466,36 +472,35 @@ def _decompress_zstd(payload: Buffer, output: _Output) -> None:
                     output.write(chunk)
             if end == len(data):
                 return
-            data = data[end:]
+            data = memoryview(data)[end:]
     except zstandard.ZstdError as error:
         raise CorruptBatch(f"zstd payload is corrupt: {error}") from error
 
 
-def _zstd_skippable_frame_size(data: memoryview) -> int:
+def _zstd_skippable_frame_size(data: Buffer) -> int:
     """Return the size of the first frame if it is a complete skippable frame (RFC 8878, 3.1.2), otherwise 0."""
-    if len(data) < 8 or data[0] >> 4 != 5 or data[1:4].tobytes() != b"\x2a\x4d\x18":
+    if len(data) < 8 or _read_uint32_le(data, 0) & ~0xF != _ZSTD_SKIPPABLE_MAGIC:
         return 0
-    size = 8 + int.from_bytes(data[4:8], "little")
+    size: int = 8 + _read_uint32_le(data, 4)
     return size if size <= len(data) else 0
 
 
-def _scan_zstd_frame(data: memoryview, header_size: int, output: _Output) -> tuple[int, int]:
+def _scan_zstd_frame(data: Buffer, header_size: int, output: _Output) -> tuple[int, int]:
     """Return the size of the first frame and a bound on its output, from its block headers (RFC 8878, 3.1.1).
 
     This also detects truncation, which the streaming decoder does not report.
     """
-    magic, descriptor = _ZSTD_PREFIX.unpack_from(data)
-    if magic != _ZSTD_MAGIC:
+    if _read_uint32_le(data, 0) != _ZSTD_MAGIC:
         raise CorruptBatch("zstd payload does not begin with a frame")
     position, end = header_size, len(data)
     max_size, is_last = 0, False
     while not is_last and position + _ZSTD_BLOCK_HEADER_SIZE <= end:
         output.count_block()
-        block_header = data[position] | data[position + 1] << 8 | data[position + 2] << 16
+        block_header: int = _read_uint32_le(data, position - 1) >> 8
         is_last, block_type, size = bool(block_header & 1), block_header >> 1 & 3, block_header >> 3
         position += _ZSTD_BLOCK_HEADER_SIZE + (1 if block_type == _ZSTD_RLE_BLOCK else size)
         max_size += _ZSTD_MAX_BLOCK_SIZE if block_type == _ZSTD_COMPRESSED_BLOCK else size
-    position += _ZSTD_CHECKSUM_SIZE if descriptor & _ZSTD_HAS_CHECKSUM else 0
+    position += _ZSTD_CHECKSUM_SIZE if read_byte(data, 4) & _ZSTD_HAS_CHECKSUM else 0
     if not is_last or position > end:
         raise CorruptBatch("zstd payload is truncated")
     return position, max_size
