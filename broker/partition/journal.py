@@ -55,7 +55,12 @@ COMMIT_DELAY_FRACTION: Final = 0.25
 MIN_COALESCING_APPENDS = 200
 """Per MAX_DELAY_S. At a lower rate, coalescing would save little CPU time."""
 COALESCING_S = 0.5
-MAX_COALESCING_LOGS: Final = 1024
+COALESCED_BATCHES: Final = 16
+MIN_COALESCED_BYTES: Final = 32 * 1024
+MAX_COALESCED_BYTES: Final = 256 * 1024
+"""A log's write combines about COALESCED_BATCHES, within these limits. A consumer's read may copy all of them."""
+MAX_COALESCING_BYTES = 32 * 1024 * 1024
+"""For all logs together."""
 MIN_COALESCING_SPARE_BYTES = 256 * 1024 * 1024
 """The write of a coalesced append follows its acknowledgement, so it should not find the disk full."""
 MIN_GENERATION_S = 2.0
@@ -127,6 +132,7 @@ class Journal:
         self._timer: asyncio.TimerHandle | None = None
         self._recent_append_count = 0  # since the timer was started
         self._coalescing: dict[Partition, asyncio.TimerHandle] = {}
+        self._coalescing_bytes = 0
         self._commit_delay: asyncio.TimerHandle | None = None
         self._entry_count = self._written_entry_count = self._expected_entry_count = 0
         self._previous_sync_s = 0.0
@@ -158,8 +164,8 @@ class Journal:
         self._buffer.append(to_bytes(batch))
         self._buffered_bytes += len(header) + size
         self._recent_append_count += 1
-        if not partition.is_coalescing and self._recent_append_count > MIN_COALESCING_APPENDS:
-            self._start_coalescing(partition)
+        if not partition.max_coalesced_bytes and self._recent_append_count > MIN_COALESCING_APPENDS:
+            self._start_coalescing(partition, size)
         self._end_offsets[partition] = end_offset
         self._entry_count += 1
         if self._entry_count == self._expected_entry_count:
@@ -175,15 +181,23 @@ class Journal:
         self._timer, self._recent_append_count = None, 0
         self.request_commit()
 
-    def _start_coalescing(self, partition: Partition) -> None:
-        disk, timers = self._disk, self._coalescing
-        is_useful = disk.queue is None and len(timers) < MAX_COALESCING_LOGS  # a queue merges the writes itself
-        if is_useful and partition not in timers and disk.spare_bytes >= MIN_COALESCING_SPARE_BYTES:
-            partition.is_coalescing = True
-            timers[partition] = asyncio.get_running_loop().call_later(COALESCING_S, self._stop_coalescing, partition)
+    def _start_coalescing(self, partition: Partition, batch_bytes: int) -> None:
+        disk = self._disk
+        max_bytes = min(max(COALESCED_BATCHES * batch_bytes, MIN_COALESCED_BYTES), MAX_COALESCED_BYTES)
+        if (
+            disk.queue is None  # a queue merges the writes itself
+            and self._coalescing_bytes + max_bytes <= MAX_COALESCING_BYTES
+            and partition not in self._coalescing
+            and disk.spare_bytes >= MIN_COALESCING_SPARE_BYTES
+        ):
+            partition.max_coalesced_bytes = max_bytes
+            self._coalescing_bytes += max_bytes
+            loop = asyncio.get_running_loop()
+            self._coalescing[partition] = loop.call_later(COALESCING_S, self._stop_coalescing, partition, max_bytes)
 
-    def _stop_coalescing(self, partition: Partition) -> None:
+    def _stop_coalescing(self, partition: Partition, max_bytes: int) -> None:
         del self._coalescing[partition]
+        self._coalescing_bytes -= max_bytes
         partition.stop_coalescing()
 
     def request_commit(self) -> None:

@@ -137,13 +137,13 @@ class Partition:
         "_waiters",
         "acknowledgement",
         "admission",
-        "is_coalescing",
         "is_deleted",
         "is_leader",
         "isr",
         "leader_epoch",
         "leader_id",
         "log",
+        "max_coalesced_bytes",
         "replica_count",
         "stats",
         "strict_retention",
@@ -178,7 +178,7 @@ class Partition:
         self._is_sole_isr_leader = False  # this broker is the leader and the only ISR member
         self._is_mirrored = bool(log.config.mirror_name)  # cached, because every append reads it
         self.is_deleted = False
-        self.is_coalescing = False  # set by a busy journal
+        self.max_coalesced_bytes = 0  # set by a busy journal
         self._is_wakeup_scheduled = False
         self._append_advances_high_watermark = False  # appends need no ISR, flush or scheduled delivery checks
         self.admission = Admission(log, background_io)
@@ -273,7 +273,7 @@ class Partition:
         Args:
             log: A fully flushed log with the same records.
         """
-        previous, self.log, self.is_coalescing = self.log, log, False
+        previous, self.log, self.max_coalesced_bytes = self.log, log, 0
         assert self.admission.is_replacing_log and log.log_end_offset == previous.log_end_offset, (previous, log)
         log.config = previous.config
         log.advance_high_watermark(previous.high_watermark)
@@ -361,10 +361,14 @@ class Partition:
             if validated is not None:  # the producer's later batches must not overtake this one
                 log.on_append_failed(validated.header)
             raise
-        may_coalesce = self.is_coalescing and acks == ACKS_ALL and origin is _CLIENT  # the response awaits the journal
+        awaits_journal = acks == ACKS_ALL and origin is _CLIENT
         try:
             result = log.append(
-                records, leader_epoch=self.leader_epoch, origin=origin, validated=validated, may_coalesce=may_coalesce
+                records,
+                leader_epoch=self.leader_epoch,
+                origin=origin,
+                validated=validated,
+                max_coalesced_bytes=self.max_coalesced_bytes if awaits_journal else 0,
             )
             if result.is_duplicate and acks != ACKS_ALL:  # the original may be coalesced
                 log.write_coalesced()
@@ -392,7 +396,7 @@ class Partition:
 
     def stop_coalescing(self) -> None:
         """Write the appends that are only in memory and in the journal. On a full disk, the next flush does so."""
-        self.is_coalescing = False
+        self.max_coalesced_bytes = 0
         try:
             self.log.write_coalesced()
         except StorageFailure as failure:

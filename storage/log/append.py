@@ -68,12 +68,7 @@ from odradek.storage.log.state import LogState
 from odradek.storage.log.validator import ValidatedBatch, validate
 from odradek.storage.producers.state import MANY_PRODUCERS, BatchMetadata
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, BatchLocation
-from odradek.storage.segment.log_file import (
-    MAX_COALESCED_BYTES,
-    ProducerBatchFilter,
-    has_valid_crc,
-    parse_header_any_magic,
-)
+from odradek.storage.segment.log_file import ProducerBatchFilter, has_valid_crc, parse_header_any_magic
 from odradek.storage.segment.segment import LogSegment, check_index_size
 from odradek.storage.types import AppendOrigin
 
@@ -336,7 +331,7 @@ class LogAppender:
         leader_epoch: int,
         origin: AppendOrigin,
         validated: ValidatedBatch | None = None,
-        may_coalesce: bool = False,
+        max_coalesced_bytes: int = 0,
     ) -> AppendResult:
         """Atomically append one batch as the leader, without flushing. See `PartitionLog.append`."""
         state = self._state
@@ -366,7 +361,8 @@ class LogAppender:
         base_offset = offsets.log_end_offset
         last_offset = base_offset + header.last_offset_delta
         max_timestamp = header.max_timestamp
-        may_coalesce = may_coalesce and 2 * size <= MAX_COALESCED_BYTES and delivery is None
+        if delivery is not None or 4 * size > max_coalesced_bytes:  # copying would cost more than it saves
+            max_coalesced_bytes = 0
         if delivery is not None and origin is _CLIENT:
             try:
                 delivery.validate_timestamp(max_timestamp, now_ms)
@@ -400,7 +396,7 @@ class LogAppender:
             return self._on_duplicate(header, duplicate)
 
         _pack_offset_length_epoch_into(batch, 0, base_offset, header.batch_length, leader_epoch)
-        stored: Buffer = to_bytes(batch) if may_coalesce else batch  # the segment and the journal share this copy
+        stored: Buffer = to_bytes(batch) if max_coalesced_bytes else batch  # shared by the segment and the journal
         epochs = state.epochs
         if leader_epoch != epochs.latest_epoch:
             epochs.assign(leader_epoch, base_offset)
@@ -409,7 +405,7 @@ class LogAppender:
                 self._prepare_abort(segment, header.producer_id)
             if size > state.write_queue.max_inline_bytes and origin is _CLIENT:
                 self._prepare_large_append(segment, batch, validated)
-            segment.append(stored, size, last_offset, max_timestamp, may_coalesce)
+            segment.append(stored, size, last_offset, max_timestamp, max_coalesced_bytes)
         except (OSError, CorruptIndex) as error:
             state.producers.on_append_failed(header, state.clock.now_ms())
             raise self._undo_append(segment, segment_size, base_offset, error) from error

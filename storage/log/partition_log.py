@@ -430,7 +430,7 @@ class PartitionLog:
         leader_epoch: int,
         origin: AppendOrigin = AppendOrigin.CLIENT,
         validated: ValidatedBatch | None = None,
-        may_coalesce: bool = False,
+        max_coalesced_bytes: int = 0,
     ) -> AppendResult:
         """Append records atomically. On error the log is unchanged.
 
@@ -442,8 +442,8 @@ class PartitionLog:
             leader_epoch: Epoch to write into the batches. Ignored for REPLICATION.
             origin: Source of the records, which determines validation.
             validated: Result of an earlier `validate` of these records, or None to validate here.
-            may_coalesce: Whether the batch may stay in memory until `write_coalesced`, a flush or a later append. The
-                caller must not acknowledge it before it is in a journal or flushed.
+            max_coalesced_bytes: How much may stay in memory until `write_coalesced`, a flush or a later append. Unless
+                it is 0, the caller must not acknowledge the batch before it is in a journal or flushed.
 
         Returns:
             The assigned offsets, or the original offsets of a duplicate.
@@ -457,7 +457,11 @@ class PartitionLog:
         if origin is _REPLICATION or (origin is _RAFT and _first_batch_size(records) != len(records)):
             return self._appender.append_batches(records, leader_epoch=leader_epoch, origin=origin)
         return self._appender.append(
-            records, leader_epoch=leader_epoch, origin=origin, validated=validated, may_coalesce=may_coalesce
+            records,
+            leader_epoch=leader_epoch,
+            origin=origin,
+            validated=validated,
+            max_coalesced_bytes=max_coalesced_bytes,
         )
 
     def write_coalesced(self) -> None:

@@ -57,7 +57,6 @@ if TYPE_CHECKING:
 
 HEADER_WINDOW_BYTES: Final = 8192  # two index intervals, so a scan from an index entry usually needs one read
 BATCH_WINDOW_BYTES: Final = 1 << 20  # recovery and replay read whole batches
-MAX_COALESCED_BYTES: Final = 32 * 1024
 _ANY_BATCH_BYTES: Final = 1 << 32
 _CRC_COPY_BYTES: Final = 8192  # below this size, copying a batch costs less than creating a memoryview
 
@@ -182,12 +181,12 @@ class LogFile:
 
     # --- append ---
 
-    def append(self, data: Buffer, may_coalesce: bool = False) -> int:
+    def append(self, data: Buffer, max_coalesced_bytes: int = 0) -> int:
         """Append `data` and return its start position. On failure the logical size is unchanged."""
         position, size = self.size, len(data)
         target = self.open_target() if self.target is None else self.target
-        may_coalesce = may_coalesce and self.direct_appender is None
-        if not may_coalesce or self._coalesced_bytes + size > MAX_COALESCED_BYTES:
+        may_coalesce = max_coalesced_bytes > 0 and self.direct_appender is None
+        if not may_coalesce or self._coalesced_bytes + size > max_coalesced_bytes:
             self.write_coalesced()
         if may_coalesce:
             if self._coalesced is None:

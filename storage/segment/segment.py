@@ -376,7 +376,7 @@ class LogSegment:
     # --- append ---
 
     def append(
-        self, batch: Buffer, size: int, last_offset: int, max_timestamp: int, may_coalesce: bool = False
+        self, batch: Buffer, size: int, last_offset: int, max_timestamp: int, max_coalesced_bytes: int = 0
     ) -> None:
         """Write one batch. The caller must validate it first and call `undo_append` on failure.
 
@@ -385,9 +385,9 @@ class LogSegment:
             size: Length of `batch` in bytes.
             last_offset: Last offset of the batch, inclusive.
             max_timestamp: Max timestamp of the batch, or -1.
-            may_coalesce: Whether the write may wait for later batches. See `odradek.storage.segment.log_file`.
+            max_coalesced_bytes: How much may wait for later batches. See `odradek.storage.segment.log_file`.
         """
-        position = self.log.append(batch, may_coalesce)
+        position = self.log.append(batch, max_coalesced_bytes)
         if max_timestamp > self.largest_timestamp:
             self.largest_timestamp = max_timestamp
             self.offset_of_largest_timestamp = last_offset

@@ -12,7 +12,6 @@ from odradek.broker.partition.acknowledgement import DONE
 from odradek.broker.partition.partition import Partition
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
-from odradek.storage.segment.log_file import MAX_COALESCED_BYTES
 from tests.support.formats import batches
 from tests.support.harnesses.clocks import NOW_MS, advance_loop_time
 from tests.support.harnesses.journal import JournalHarness, create_config
@@ -48,14 +47,29 @@ def count_unwritten_bytes(partition: Partition) -> int:
     return sum(segment.size - Path(segment.log.path).stat().st_size for segment in segments)
 
 
-async def test_small_appends_share_a_write_and_use_bounded_memory(node):
-    partition = await create_busy_topic(node, segment_index_bytes=100_000)
+@pytest.mark.parametrize(
+    ("value_bytes", "count", "max_bytes"),
+    [(1, 1000, journal.MIN_COALESCED_BYTES), (20_000, 100, journal.MAX_COALESCED_BYTES)],
+)
+async def test_small_appends_share_a_write_and_use_bounded_memory(node, value_bytes, count, max_bytes):
+    partition = await node.create_topic(segment_index_bytes=100_000, segment_bytes=1 << 24)
+    node.append(partition, bytes(value_bytes))
     node.faults.changes.clear()
-    for _ in range(1000):
-        node.append(partition)
-        assert count_unwritten_bytes(partition) <= MAX_COALESCED_BYTES
+    for _ in range(count):
+        node.append(partition, bytes(value_bytes))
+        assert count_unwritten_bytes(partition) <= max_bytes
     writes = node.faults.changes.count(("write", partition.log.active_segment.log.path))
-    assert 0 < writes <= 1 + partition.log.size_bytes // MAX_COALESCED_BYTES
+    assert 0 < writes <= 1 + partition.log.size_bytes // max_bytes
+
+
+async def test_logs_share_one_memory_limit_and_release_their_parts(node, monkeypatch):
+    monkeypatch.setattr(journal, "MAX_COALESCING_BYTES", journal.MIN_COALESCED_BYTES)
+    first, second = await create_busy_topic(node), await node.create_topic(name="second")
+    await node.produce(second, 5)
+    assert not count_unwritten_bytes(second)
+    await wait_for_the_timer()
+    await node.produce(second, 5)
+    assert count_unwritten_bytes(second) and not count_unwritten_bytes(first)
 
 
 async def test_acknowledged_appends_are_readable_and_survive_without_their_write(node):
@@ -113,7 +127,7 @@ async def test_events_that_write_the_coalesced_appends(node, event):
             partition.reconfigure(create_config(journal_enable=False))
             node.append(partition)
         case "large batch":
-            node.append(partition, bytes(MAX_COALESCED_BYTES))
+            node.append(partition, bytes(journal.MIN_COALESCED_BYTES))
     assert not count_unwritten_bytes(partition)
 
 
