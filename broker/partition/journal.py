@@ -58,9 +58,9 @@ COALESCING_S = 0.5
 COALESCED_BATCHES: Final = 16
 MIN_COALESCED_BYTES: Final = 32 * 1024
 MAX_COALESCED_BYTES: Final = 256 * 1024
-"""A log's write combines about COALESCED_BATCHES, within these limits. A consumer's read may copy all of them."""
-MAX_COALESCING_BYTES = 32 * 1024 * 1024
-"""For all logs together."""
+"""A log's buffer holds about COALESCED_BATCHES, within these limits. A consumer's read may copy all of them."""
+MAX_COALESCED_BYTES_PER_DIR = 32 * 1024 * 1024
+"""Once a quarter is reserved, further logs get the smallest buffer, so that there is space for many."""
 MIN_COALESCING_SPARE_BYTES = 256 * 1024 * 1024
 """The write of a coalesced append follows its acknowledgement, so it should not find the disk full."""
 MIN_GENERATION_S = 2.0
@@ -182,11 +182,12 @@ class Journal:
         self.request_commit()
 
     def _start_coalescing(self, partition: Partition, batch_bytes: int) -> None:
-        disk = self._disk
-        max_bytes = min(max(COALESCED_BATCHES * batch_bytes, MIN_COALESCED_BYTES), MAX_COALESCED_BYTES)
+        disk, max_bytes = self._disk, MIN_COALESCED_BYTES
+        if 4 * self._coalescing_bytes < MAX_COALESCED_BYTES_PER_DIR:
+            max_bytes = min(max(COALESCED_BATCHES * batch_bytes, max_bytes), MAX_COALESCED_BYTES)
         if (
             disk.queue is None  # a queue merges the writes itself
-            and self._coalescing_bytes + max_bytes <= MAX_COALESCING_BYTES
+            and self._coalescing_bytes + max_bytes <= MAX_COALESCED_BYTES_PER_DIR
             and partition not in self._coalescing
             and disk.spare_bytes >= MIN_COALESCING_SPARE_BYTES
         ):

@@ -496,7 +496,7 @@ def _scan_zstd_frame(data: Buffer, header_size: int, output: _Output) -> tuple[i
     max_size, is_last = 0, False
     while not is_last and position + _ZSTD_BLOCK_HEADER_SIZE <= end:
         output.count_block()
-        block_header: int = _read_uint32_le(data, position - 1) >> 8
+        block_header: int = _read_uint32_le(data, position - 1) >> 8  # three bytes, which may end the data
         is_last, block_type, size = bool(block_header & 1), block_header >> 1 & 3, block_header >> 3
         position += _ZSTD_BLOCK_HEADER_SIZE + (1 if block_type == _ZSTD_RLE_BLOCK else size)
         max_size += _ZSTD_MAX_BLOCK_SIZE if block_type == _ZSTD_COMPRESSED_BLOCK else size

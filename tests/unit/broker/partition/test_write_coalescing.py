@@ -63,7 +63,7 @@ async def test_small_appends_share_a_write_and_use_bounded_memory(node, value_by
 
 
 async def test_logs_share_one_memory_limit_and_release_their_parts(node, monkeypatch):
-    monkeypatch.setattr(journal, "MAX_COALESCING_BYTES", journal.MIN_COALESCED_BYTES)
+    monkeypatch.setattr(journal, "MAX_COALESCED_BYTES_PER_DIR", journal.MIN_COALESCED_BYTES)
     first, second = await create_busy_topic(node), await node.create_topic(name="second")
     await node.produce(second, 5)
     assert not count_unwritten_bytes(second)

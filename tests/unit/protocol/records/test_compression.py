@@ -82,9 +82,10 @@ def test_snappy_in_one_byte_chunks():
 @pytest.mark.parametrize("codec", CODECS)
 def test_truncated_payloads_are_corrupt(codec):
     compressed = compress(codec, NOISE)
-    for size in (0, 1, 3, 10, 17, len(compressed) // 2, len(compressed) - 5, len(compressed) - 1):
-        with pytest.raises(CorruptBatch):
-            decompress(codec, compressed[:size])
+    for size in (0, 1, 3, 4, 5, 10, 17, len(compressed) // 2, len(compressed) - 5, len(compressed) - 1):
+        for payload in (compressed[:size], memoryview(compressed)[:size]):
+            with pytest.raises(CorruptBatch):
+                decompress(codec, payload)
 
 
 def test_a_truncated_zstd_stream_without_size_is_corrupt():
