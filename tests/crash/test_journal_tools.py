@@ -79,6 +79,17 @@ def test_verify_checks_the_logs_as_they_are_after_the_replay(cut, tmp_path, monk
     assert read_image(root) == cut
 
 
+def test_expected_recovery_work_includes_the_replayed_bytes(killed, cut, tmp_path):
+    with closing(BrokerProcess(tmp_path)) as broker:
+        broker.data_directory.mkdir(exist_ok=True)
+        write(broker.data_directory, cut)
+        broker.start()
+        metrics = broker.http_get("/metrics")
+    size = sum(len(killed[f"{log}/{0:020}.log"]) for log in LOGS)
+    for name in ("odradek_log_recovery_bytes", "odradek_log_recovery_expected_bytes"):
+        assert f'{name}{{dir="{broker.data_directory}"}} {size}\n' in metrics
+
+
 def test_a_busy_broker_that_is_killed_keeps_the_records_of_every_acks(broker_factory):
     """At this rate, the broker coalesces the segment writes of acks=all."""
     broker, partitions, acks = broker_factory(), range(150), [-1] * 8 + [1, -1, -1, 1]
