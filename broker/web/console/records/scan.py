@@ -594,7 +594,9 @@ class RecordScanner:
         weights: deque[int] = deque()
         weight, needs_decoding, is_partial = 0, False, False
         key = value = NOT_DECODED
+        finds_schemas = self._decoder is not None and not header.is_control
         deadline_s = self._now_s() + BATCH_TIME_S
+        searched_end = irrelevant_end = start  # a record before `irrelevant_end` can match only once it is decoded
         for record in view_records(data, header.record_count, start, end):
             offset = header.base_offset + record.offset_delta
             if offset >= remaining.end:
@@ -602,12 +604,17 @@ class RecordScanner:
             if weight > MAX_CANDIDATE_WEIGHT and not self._state.is_backward:
                 is_partial = True
                 break
-            if self._decoder is not None and offset >= remaining.start and not header.is_control:
-                key, value = (ASSUMED_MATCH if item else NOT_DECODED for item in find_schemas(record))
+            if self._plain_needles is not None and record.start >= searched_end:
+                searched_end = min(record.start + FIND_CHUNK_BYTES, end)
+                if not self._plain_needles.occur_in(data, record.start, searched_end):
+                    irrelevant_end = searched_end
+            if finds_schemas and offset >= remaining.start:
+                key_item, value_item = find_schemas(record)
+                key, value = ASSUMED_MATCH if key_item else NOT_DECODED, ASSUMED_MATCH if value_item else NOT_DECODED
             has_schema = key is ASSUMED_MATCH or value is ASSUMED_MATCH
             if (
                 offset >= remaining.start
-                and (has_schema or self._may_match(record))
+                and (has_schema or (record.end > irrelevant_end and self._may_match(record)))
                 and self._filter.matches(record, key, value)
             ):
                 needs_decoding |= has_schema

@@ -241,6 +241,16 @@ async def test_text_is_found_across_the_chunks_of_a_batch() -> None:
     assert len(await FakeTopic(log).read(text="needle")) == 20
 
 
+@pytest.mark.parametrize("chunk_bytes", [7, 64, 300])
+async def test_text_is_found_in_any_record_of_a_batch_with_many_chunks(monkeypatch, rng, chunk_bytes: int) -> None:
+    monkeypatch.setattr(scan, "FIND_CHUNK_BYTES", chunk_bytes)
+    values = [
+        b"." * rng.randrange(40) + b"needle" * (rng.random() < 0.1) + b"." * rng.randrange(40) for _ in range(200)
+    ]
+    rows = await FakeTopic([batches.from_values(*values)]).read(start="oldest", text="needle")
+    assert [row.offset for row in rows] == [offset for offset, value in enumerate(values) if b"needle" in value] != []
+
+
 @pytest.mark.parametrize("start", ["", "oldest"])
 @pytest.mark.parametrize(
     "damaged",
