@@ -178,7 +178,7 @@ def _restore(options: argparse.Namespace) -> None:
         "",
         "To test the copy, serve it on other ports. To replace the original broker with it:",
         f"1. Start the broker with the restored files, its usual config and node.id={reader.manifest.node_id}.",
-        "2. Restart all clients, in any order. Groups continue from their committed offsets in the backup.",
+        "2. Restart the consumers, and then the producers. Groups continue from their committed offsets in the backup.",
         "3. Reset any offsets that applications store elsewhere. Records after the backup are lost, and their offsets "
         "will be reused.",
     ]

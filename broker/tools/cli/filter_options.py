@@ -28,7 +28,7 @@ def add_filter_options(parser: CommandParser) -> None:
     add("--key", metavar="KEY", help="only records with this key: text, an integer or a UUID")
     add("--key-contains", metavar="TEXT", help="only records whose key contains this text")
     add("--header", metavar="NAME[=TEXT]", help="only records with this header")
-    add("--text", metavar="TEXT", help="only records with this text in the key, the value or a header")
+    add("--text", metavar="TEXT", help="only records with this text in the key, the value or a header; case matters")
 
 
 def create_filter(options: Namespace) -> MessageFilter | None:
