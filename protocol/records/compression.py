@@ -24,9 +24,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from odradek._compiled import mypyc_attr
 from odradek.protocol.records import Buffer
-from odradek.protocol.records.batch import to_bytes
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InlineLimitExceeded, PoolLimitExceeded
-from odradek.protocol.records.varint import read_byte, read_int32
+from odradek.protocol.records.varint import read_byte
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
@@ -275,7 +274,7 @@ def _compress_snappy(data: Buffer, level: int | None) -> bytes:
 
 
 def _decompress_snappy(data: Buffer, output: _Output) -> None:
-    blocks: Iterable[Buffer] = _iter_snappy_blocks(data, output)
+    blocks: Iterable[memoryview] = _iter_snappy_blocks(memoryview(data), output)
     if output.inline:
         blocks = list(blocks)  # check all declared sizes before doing any work
     snappy = _library("snappy")
@@ -286,9 +285,9 @@ def _decompress_snappy(data: Buffer, output: _Output) -> None:
         raise CorruptBatch("snappy block is corrupt") from error
 
 
-def _iter_snappy_blocks(data: Buffer, output: _Output) -> Iterator[Buffer]:
+def _iter_snappy_blocks(data: memoryview, output: _Output) -> Iterator[memoryview]:
     """Yield the blocks of a xerial stream, or a whole raw payload, while their declared sizes fit the output."""
-    if to_bytes(_slice(data, 0, len(XERIAL_MAGIC))) != XERIAL_MAGIC:
+    if data[: len(XERIAL_MAGIC)].tobytes() != XERIAL_MAGIC:
         _check_snappy_size(data, output)
         yield data
         return
@@ -298,26 +297,26 @@ def _iter_snappy_blocks(data: Buffer, output: _Output) -> Iterator[Buffer]:
     while position < end:
         if end - position < 4:
             raise CorruptBatch("snappy stream ends inside a block length")
-        size: int = read_int32(to_bytes(_slice(data, position, position + 4)), 0)
-        if size < 0 and to_bytes(_slice(data, position, position + len(_XERIAL_HEADER))) == _XERIAL_HEADER:
+        size: int = _INT32.unpack_from(data, position)[0]
+        if size < 0 and data[position : position + len(_XERIAL_HEADER)].tobytes() == _XERIAL_HEADER:
             output.count_block()
             position += len(_XERIAL_HEADER)  # a concatenated stream
             continue
         position += 4
         if not 0 <= size <= end - position:
             raise CorruptBatch(f"invalid snappy block size {size} with {end - position} bytes remaining")
-        block = _slice(data, position, position + size)
+        block = data[position : position + size]
         output.count_block()
         _check_snappy_size(block, output)
         yield block
         position += size
 
 
-def _check_snappy_size(block: Buffer, output: _Output) -> None:
+def _check_snappy_size(block: memoryview, output: _Output) -> None:
     """Check the size that a raw block declares, which the library allocates up front."""
     size = 0
     for index in range(min(len(block), 5)):
-        byte: int = read_byte(block, index)
+        byte = block[index]
         size |= (byte & 0x7F) << 7 * index
         if byte < 0x80:
             break
@@ -371,7 +370,7 @@ def _try_decompress_lz4_block(frame: Buffer, max_size: int, has_checksum: bool) 
     if not 0 < size <= max_size or _read_uint32_le(frame, end):
         return None
     block_header: int = _read_uint32_le(frame, _LZ4_MIN_HEADER_SIZE)
-    block = _slice(frame, start, end)
+    block = frame[start:end] if isinstance(frame, bytes) else memoryview(frame)[start:end]
     if block_header == size | _LZ4_UNCOMPRESSED_BLOCK:
         content = bytes(block)
     elif block_header == size:
@@ -385,11 +384,6 @@ def _try_decompress_lz4_block(frame: Buffer, max_size: int, has_checksum: bool) 
     if has_checksum and _library("xxhash").xxh32_intdigest(content) != _read_uint32_le(frame, end + _LZ4_WORD_SIZE):
         return None
     return content
-
-
-def _slice(data: Buffer, start: int, end: int) -> Buffer:
-    """Return a part of a payload. Compiled code copies and reads small `bytes` faster than it creates a view."""
-    return data[start:end] if isinstance(data, bytes) and end - start <= _CHUNK_SIZE else memoryview(data)[start:end]
 
 
 def _read_uint32_le(data: Buffer, position: i64) -> i64:
