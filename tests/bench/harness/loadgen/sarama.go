@@ -109,6 +109,8 @@ func rereadWithSarama() handler {
 	config.Consumer.Return.Errors = true
 	config.Consumer.MaxWaitTime = 10 * time.Millisecond // closing a partition waits for the fetch at its end
 	client := must(sarama.NewClient([]string{*broker}, config))
+	// Open the connection now. If several goroutines do so at once, one can fail with ErrNotConnected.
+	must(client.GetOffset(*topic, 0, sarama.OffsetNewest))
 	consumer := must(sarama.NewConsumerFromClient(client))
 	readPartition := func(partition int32) (records int64) {
 		end := must(client.GetOffset(*topic, partition, sarama.OffsetNewest))
