@@ -588,7 +588,7 @@ class RecordScanner:
         if header.codec:
             data = await self._decompress(header.codec, memoryview(data)[start:end])
             start, end = 0, len(data)
-        if not await self._contains_needle(data, start, end):
+        if (searched_end := await self._find_needle_chunk(data, start, end)) is None:
             return _Candidates(batch)
         found: deque[RecordView] = deque()
         weights: deque[int] = deque()
@@ -596,7 +596,7 @@ class RecordScanner:
         key = value = NOT_DECODED
         finds_schemas = self._decoder is not None and not header.is_control
         deadline_s = self._now_s() + BATCH_TIME_S
-        searched_end = irrelevant_end = start  # a record before `irrelevant_end` can match only once it is decoded
+        irrelevant_end = searched_end  # a record that ends by this position can match only once it is decoded
         for record in view_records(data, header.record_count, start, end):
             offset = header.base_offset + record.offset_delta
             if offset >= remaining.end:
@@ -644,12 +644,13 @@ class RecordScanner:
         self._bytes_read += len(data)
         return data
 
-    async def _contains_needle(self, data: bytes, start: int, end: int) -> bool:
+    async def _find_needle_chunk(self, data: bytes, start: int, end: int) -> int | None:
+        """Return the start of the first chunk that may have a match, or None."""
         for position in range(start, end, FIND_CHUNK_BYTES):
             await self._maybe_yield()
             if self._needles is None or self._needles.occur_in(data, position, min(position + FIND_CHUNK_BYTES, end)):
-                return True
-        return False
+                return position
+        return None
 
     def _may_match(self, record: RecordView) -> bool:
         """Return False if a record without a schema cannot match. A large one is not searched twice."""
