@@ -95,6 +95,7 @@ nav:
       - reference/metrics.md
       - reference/metric-semantics.md
       - reference/scheduled-delivery.md
+      - reference/deleted-topics.md
       - reference/mirroring.md
       - reference/schema-registry.md
       - reference/schema-formats.md

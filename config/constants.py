@@ -19,6 +19,8 @@ MIRROR_PROMOTION_EPOCH_CONFIG = "mirror.promotion.epoch"
 MIRROR_TOPIC_CONFIGS = (MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG)
 """The topic configs that only the broker sets."""
 
+DELETED_TOPIC_RETENTION_KEY = "odradek.deleted.topic.retention.ms"
+
 ANONYMOUS_PRINCIPAL = "User:ANONYMOUS"
 ADMIN_USER = "admin"
 """The super user of an installation, whose login its backup uses."""

@@ -31,6 +31,7 @@ from odradek.config.builders import (
     build_verification_config,
     cordoned_log_dirs,
 )
+from odradek.config.constants import DELETED_TOPIC_RETENTION_KEY
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.keys.helpers import IGNORED
@@ -163,6 +164,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
             *AUTHORIZER_KEYS,
             *SASL_KEYS,
             ALLOWED_URLS_KEY,
+            DELETED_TOPIC_RETENTION_KEY,
             *(name for name in BROKER_KEYS if name.startswith(("ssl.", "odradek.ssl.", "odradek.schema.registry."))),
             "auto.leader.rebalance.enable",
             "broker.id",

@@ -104,6 +104,8 @@ class ApiKey(IntEnum):
     ALTER_MIRROR = 30000
     DESCRIBE_MIRRORS = 30001
     RUN_MIRROR_STEP = 30002
+    DESCRIBE_DELETED_TOPICS = 30003
+    ALTER_DELETED_TOPIC = 30004
 
 
 CONTROLLER_ONLY_APIS = frozenset(
@@ -124,7 +126,7 @@ CONTROLLER_ONLY_APIS = frozenset(
 )
 """APIs that broker listeners do not advertise. Requesting one closes the connection, except Envelope in a cluster."""
 
-EXTENSION_APIS = frozenset({ApiKey.ALTER_MIRROR, ApiKey.DESCRIBE_MIRRORS, ApiKey.RUN_MIRROR_STEP})
+EXTENSION_APIS = frozenset(key for key in ApiKey if key >= ApiKey.ALTER_MIRROR)
 """APIs that Kafka does not have."""
 
 UNADVERTISED_APIS = EXTENSION_APIS | {ApiKey.ENVELOPE}
@@ -226,5 +228,7 @@ VERSIONS: dict[ApiKey, SchemaVersions] = {
     ApiKey.ALTER_MIRROR: SchemaVersions(0, 0, 0),
     ApiKey.DESCRIBE_MIRRORS: SchemaVersions(0, 0, 0),
     ApiKey.RUN_MIRROR_STEP: SchemaVersions(0, 0, 0),
+    ApiKey.DESCRIBE_DELETED_TOPICS: SchemaVersions(0, 0, 0),
+    ApiKey.ALTER_DELETED_TOPIC: SchemaVersions(0, 0, 0),
 }
 """The versions that the schemas define. The broker's request handlers may support only some of them."""

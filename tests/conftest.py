@@ -184,10 +184,11 @@ def no_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def embedded_journal(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Enable the journal of embedded brokers, as in production, unless the module tests the fixtures themselves."""
+    """Give embedded brokers a journal and undeletion, as in production, unless the module tests the fixtures."""
     with pytest.MonkeyPatch.context() as patch:
         if hasattr(request.module, "EmbeddedBroker") and not request.path.name.startswith("test_embedded"):
             patch.setitem(EMBEDDED_DEFAULTS, "odradek.log.journal.enable", "true")
+            patch.delitem(EMBEDDED_DEFAULTS, "odradek.deleted.topic.retention.ms")
         yield
 
 

@@ -11,6 +11,7 @@ FEATURE_TESTS = {
     "consumer groups": "conformance/test_consumer_protocol integration/test_group_membership",
     "share groups": "conformance/test_share_consumers conformance/test_work_queue_guide",
     "transactions": "integration/test_transaction_isolation integration/test_transaction_restarts",
+    "undeletion and auditing": "integration/undeletion/test_undeletion integration/test_audit_log",
     "retention and compaction": "integration/test_retention integration/test_compaction",
     "journal": "integration/test_journal_guarantees unit/broker/partition/test_journal",
     "recovery": "crash/test_kill",

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from odradek.broker.admin.client import AdminClient, Topic
+from odradek.broker.admin.deleted_topics import erase_topic, find_recovery_periods
 from odradek.broker.admin.errors import EXPLANATIONS, RECREATED_TOPIC, OperationError, check_results, is_uncertain
 from odradek.broker.admin.parsing import parse_config_value
 from odradek.broker.client.errors import ClientError
 from odradek.broker.client.offsets import require_offsets
 from odradek.broker.client.requests import BROKER_DEFAULT, build_create_topic
+from odradek.config.units import format_short_duration
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.create_partitions import (
     CreatePartitionsAssignment,
@@ -150,10 +152,26 @@ async def apply_partition_addition(client: AdminClient, plan: PartitionAddition)
 
 
 class TopicDeletion(NamedTuple):
-    """The topics to delete, and the number of offsets in them if it is known."""
+    """The topics to delete, and the number of offsets in them if it is known.
+
+    Attributes:
+        is_permanent: Whether to erase what the broker would keep.
+        periods_ms: By name, how long the topics can be undeleted afterwards. It is known only if the plan is shown.
+    """
 
     topics: tuple[Topic, ...]
     record_count: int | None
+    is_permanent: bool
+    periods_ms: Mapping[str, int]
+
+    def describe_recovery(self) -> str:
+        """Return whether the deletion can be undone, and for how long."""
+        if not self.periods_ms:
+            return "This cannot be undone."
+        period = format_short_duration(min(self.periods_ms.values()))
+        permanent = ", ".join(topic.name for topic in self.topics if topic.name not in self.periods_ms)
+        exception = f" The deletion of {permanent} cannot be undone." if permanent else ""
+        return f"A topic that has records can be undeleted for up to {period}, unless its space is needed.{exception}"
 
     def describe_loss(self) -> str:
         """Return a description of the data that the deletion destroys."""
@@ -167,19 +185,27 @@ class TopicDeletion(NamedTuple):
 
 
 async def plan_topic_deletion(
-    client: AdminClient, topics: Iterable[Topic], *, counts_records: bool, allows_internal: bool = False
+    client: AdminClient,
+    topics: Iterable[Topic],
+    *,
+    counts_records: bool,
+    allows_internal: bool = False,
+    is_permanent: bool = False,
 ) -> TopicDeletion:
     """Plan to delete topics.
 
     Args:
-        counts_records: Whether to ask the leaders for the number of records, because the plan will be shown.
+        counts_records: Whether to ask for the number of records and the recovery periods, to show the plan.
         allows_internal: For the command line, where this is the last resort after the loss of a disk.
     """
     topics = tuple(topics)
     for topic in topics:
         if topic.is_internal and not allows_internal:
             raise OperationError(find_read_only_reason(topic))
-    return TopicDeletion(topics, await _count_records(client, topics) if counts_records else None)
+    names = [topic.name for topic in topics]
+    periods_ms = await find_recovery_periods(client, names) if counts_records and not is_permanent else {}
+    count = await _count_records(client, topics) if counts_records else None
+    return TopicDeletion(topics, count, is_permanent, periods_ms)
 
 
 async def _count_records(client: AdminClient, topics: Sequence[Topic]) -> int | None:
@@ -204,4 +230,7 @@ async def apply_topic_deletion(client: AdminClient, plan: TopicDeletion, *, may_
     details = {"topic": ",".join(names)}
     response = await client.send_change("delete_topic", request, lambda each: each.responses, details=details)
     ignored = (ErrorCode.UNKNOWN_TOPIC_ID, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION) if may_be_missing else ()
+    for result in response.responses if plan.is_permanent else ():
+        if not result.error_code:
+            await erase_topic(client, result.name, result.topic_id)
     check_controller_results(result for result in response.responses if result.error_code not in ignored)

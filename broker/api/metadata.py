@@ -32,6 +32,7 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import cache
 
+from odradek.broker.api.audit import OnCreated, ignore_creation
 from odradek.broker.metadata.controller.base import Controller, PartitionProblem
 from odradek.broker.metadata.controller.result import unlimited_quota
 from odradek.broker.metadata.errors import MetadataError
@@ -314,8 +315,9 @@ def _build_invalid_cursor_response(names: list[str]) -> DescribeTopicPartitionsR
 class MetadataApi:
     """Handles Metadata (including topic auto-creation), DescribeCluster and DescribeTopicPartitions."""
 
-    def __init__(self, controller: Controller, config: BrokerConfig) -> None:
+    def __init__(self, controller: Controller, config: BrokerConfig, on_created: OnCreated = ignore_creation) -> None:
         self._controller = controller
+        self._on_created = on_created
         self._config = config
         self._topic_cache = TopicMetadataCache()
         # Listener name -> broker entries. Cleared when `image.brokers` is no longer the object they were built from.
@@ -469,6 +471,7 @@ class MetadataApi:
         except MetadataError as exc:
             logger.debug("auto-creation failed topics=%d reason=%s", len(missing), exc)
             return uncreatable
+        self._on_created(results, context)
         for result in results:
             if result.error is not None:
                 logger.debug("auto-creation rejected topic=%s reason=%s", result.name, result.error)

@@ -54,7 +54,7 @@ FULL_CHECK_INTERVAL_S = 0.25
 STALL_CHECK_INTERVAL_S = 0.1
 DEFAULT_MIN_FREE_BYTES = 256 * 1024 * 1024
 LOW_SPACE_BYTES = 4 << 30
-"""With less than this above the reserve, logs in cluster mode evict their checkpointed segments."""
+"""With less than this above the reserve, deleted topics are erased, and a cluster member evicts offloaded segments."""
 SMALL_DISK_DIVISOR = 50
 """The default free space reserve and the emergency space each take at most 2% of a file system."""
 EMERGENCY_BUDGET_DIVISOR = 100
@@ -210,6 +210,11 @@ class LogDirMonitor:
         emergency_bytes = self._get_max_emergency_bytes(space)
         return space.total_bytes - space.reserved_bytes - self._get_min_free_bytes(space) - emergency_bytes
 
+    def get_missing_bytes(self, space: DiskSpace) -> int:
+        """Return how much must be freed so that a volume no longer counts as low on space, or 0."""
+        low_bytes = self._get_min_free_bytes(space) + min(LOW_SPACE_BYTES, space.total_bytes // 5)
+        return max(0, low_bytes - space.usable_bytes)
+
     def _get_max_emergency_bytes(self, space: DiskSpace) -> int:
         return min(MAX_EMERGENCY_BYTES, space.total_bytes // SMALL_DISK_DIVISOR)
 
@@ -254,7 +259,7 @@ class LogDirMonitor:
         if space.usable_bytes >= 2 * disk.emergency_bytes:
             disk.tracker.track(disk.allocate_emergency_space)
         disk.spare_bytes = space.usable_bytes - min_free_bytes
-        disk.is_low = space.usable_bytes < min_free_bytes + min(LOW_SPACE_BYTES, space.total_bytes // 5)
+        disk.is_low = self.get_missing_bytes(space) > 0
         if space.usable_bytes < min_free_bytes:
             disk.is_full = True
         elif disk.postponed_renames or (disk.is_full and space.usable_bytes >= min_free_bytes + disk.emergency_bytes):

@@ -76,7 +76,7 @@ class DirUsage(NamedTuple):
     """Includes those that are being moved to the directory, which count with their full size."""
     used_bytes: int
     deleted_bytes: int
-    """The part of `used_bytes` that only waits for file.delete.delay.ms."""
+    """The part of `used_bytes` that only waits for file.delete.delay.ms, or belongs to deleted topics."""
     temporary_bytes: int
     """The additional space that the cleaner's output and the journal may need."""
     max_bytes: int
@@ -121,6 +121,7 @@ class DiskBudgetManager:
         on_early_deletion: Called after records have become unreadable.
         request_offload: Called by each check, because a member of a cluster can evict only offloaded segments.
         checkpoint_journal: Called when a budget changes, because the existing journal files may be too large for it.
+        free_retained_logs: Erases deleted topics, given a directory, the needed bytes and a reason.
     """
 
     def __init__(
@@ -154,6 +155,7 @@ class DiskBudgetManager:
         self.on_early_deletion: Callable[[EarlyDeletion], None] = lambda deletion: None
         self.request_offload: Callable[[], None] = lambda: None
         self.checkpoint_journal: Callable[[Disk], Awaitable[None]] | None = None
+        self.free_retained_logs: Callable[[LogDir, int, str], Awaitable[bool]] | None = None
 
     async def start(self, scheduler: Scheduler) -> None:
         """Start one job per directory, which is idle until a check is requested. Raises like `validate_percent`."""
@@ -210,6 +212,8 @@ class DiskBudgetManager:
 
         run = partial(self._executors.run, Pool.METADATA, read_sizes, disk=log_dir.disk)
         space, deleted_bytes, used_bytes, neighbour_bytes = await unless_stalled(run, log_dir.disk)
+        deleted_bytes += self._measure_retained(log_dir)
+        neighbour_bytes += sum(map(self._measure_retained, neighbours))
         used_bytes += deleted_bytes
         partitions, neighbour_disks = [], {each.disk for each in neighbours}
         async for partition in sliced(iter_snapshot(self._partitions)):
@@ -231,6 +235,9 @@ class DiskBudgetManager:
         temporary_bytes = compaction_bytes + (get_max_journal_bytes(max_bytes) if has_journal else 0)
         free_bytes = min(space.usable_bytes, log_dir.disk.spare_bytes)
         return DirUsage(partitions, used_bytes, deleted_bytes, temporary_bytes, max_bytes, config, free_bytes)
+
+    def _measure_retained(self, log_dir: LogDir) -> int:
+        return sum(self._logs.retained_logs.measure(log_dir).values())
 
     def _list_neighbours(self, log_dir: LogDir) -> list[LogDir]:
         """Return the other log directories on the same volume."""
@@ -366,20 +373,25 @@ class DiskBudgetManager:
         self.request_offload()
         has_freed = False
 
-        async def free(delete: Callable[[DirUsage], Awaitable[bool]]) -> None:
+        async def free(delete: Callable[[DirUsage], Awaitable[bool]]) -> bool:
             nonlocal usage, has_freed
-            if usage.excess_bytes > 0 and await delete(usage):
+            if has_deleted := usage.excess_bytes > 0 and await delete(usage):
                 await self._checkpoints.purge_now(log_dir)
                 usage, has_freed = await self._update(log_dir, budget, usage), True
+            return has_deleted
 
         await free(self._has_deleted_files)
         await free(self._delete_expired)
+        while await free(partial(self._erase_deleted_topics, log_dir)):
+            pass
         usage = await self._compact(log_dir, budget, usage)
         if splits := await self.plan_splits(usage, self._configured_ms):
             await self._split(log_dir, budget, usage, splits)
             usage = await self._update(log_dir, budget, usage)
         if usage.config != config or self._cleaner.is_closing:  # the next check repeats the rolls and splits
             return True
+        while await free(partial(self._erase_deleted_topics, log_dir)):  # a topic may have been deleted meanwhile
+            pass
         await free(self._delete_planned)
         if has_freed or usage.spare_bytes > 0:
             return True
@@ -503,6 +515,10 @@ class DiskBudgetManager:
 
     async def _has_deleted_files(self, usage: DirUsage) -> bool:
         return usage.deleted_bytes > 0
+
+    async def _erase_deleted_topics(self, log_dir: LogDir, usage: DirUsage) -> bool:
+        free = self.free_retained_logs
+        return free is not None and await free(log_dir, usage.excess_bytes, "the disk budget is used up")
 
     async def _delete_expired(self, usage: DirUsage) -> bool:
         return any([await self._retention.delete_old_segments(each) async for each in sliced(usage.partitions)])

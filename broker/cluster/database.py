@@ -489,6 +489,15 @@ class ClusterDatabase:
         """Delete the partitions of deleted topics, given all topics that exist at a metadata end offset."""
         await self._operation("delete_removed_topics", metadata_offset, list(topic_ids))
 
+    async def measure_topics(self, topic_ids: Sequence[bytes]) -> dict[bytes, tuple[int, bool]]:
+        """Return the bytes in each topic's segments, and whether no WAL can add more. May raise DatabaseUnavailable."""
+        query = """
+            SELECT id, (SELECT coalesce(sum(size), 0) FROM odradek.segments WHERE topic_id = id)::bigint,
+                NOT EXISTS (SELECT FROM odradek.partitions WHERE topic_id = id AND source_writers <> '{}')
+            FROM unnest($1::bytea[]) id
+        """
+        return {row[0]: (row[1], row[2]) for row in await self.catalog_connection.fetch_once(query, topic_ids)}
+
     async def mark_garbage(self) -> None:
         """Delete unneeded WALs, and mark the objects without a reference. Other operations can run between pages."""
         key = ""

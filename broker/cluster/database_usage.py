@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -67,6 +67,7 @@ class DatabaseUsageMonitor:
         latest: None before the first measurement, and in a cluster with another store.
         limit_error: Why producers must be rejected, or None.
         is_at_limit: Is set while there is a `limit_error`.
+        free_space: Given the excess bytes, erases deleted topics and returns whether there were any.
     """
 
     def __init__(self, connection: DatabaseConnection, get_max_bytes: Callable[[], int]) -> None:
@@ -76,6 +77,7 @@ class DatabaseUsageMonitor:
         self.latest: DatabaseUsage | None = None
         self.limit_error: str | None = None
         self.is_at_limit = asyncio.Event()
+        self.free_space: Callable[[int], Awaitable[bool]] | None = None
 
     async def run(self) -> None:
         """Repeat `measure` until cancelled."""
@@ -85,11 +87,16 @@ class DatabaseUsageMonitor:
 
     async def measure(self) -> None:
         """Update the attributes. Waits while the database is unavailable."""
-        [[stored_bytes, table_bytes]] = await self._connection.fetch(_SIZES)
+        while True:
+            [[stored_bytes, table_bytes]] = await self._connection.fetch(_SIZES)
+            max_bytes = self._get_max_bytes()
+            is_over = 0 <= max_bytes <= stored_bytes
+            if not (is_over and self.free_space is not None and await self.free_space(stored_bytes - max_bytes + 1)):
+                break
         archiving = archive_age_seconds = None
         with suppress(ClusterError):  # a managed service may withhold this view
             [[archiving, archive_age_seconds]] = await self._connection.fetch(_ARCHIVER)
-        now_s, max_bytes = loop_time_s(), self._get_max_bytes()
+        now_s = loop_time_s()
         if not self._samples or now_s - self._samples[-1][0] >= SAMPLE_INTERVAL_S:
             self._samples.append((now_s, stored_bytes))
         first_s, first_bytes = self._samples[0]
@@ -102,7 +109,7 @@ class DatabaseUsageMonitor:
             archiving=archiving,
             archive_age_seconds=archive_age_seconds,
         )
-        if 0 <= max_bytes <= stored_bytes:
+        if is_over:
             if self.limit_error is None:
                 logger.warning("size limit reached, rejecting producers bytes=%d limit=%d", stored_bytes, max_bytes)
             self.limit_error = f"The database has reached {MAX_BYTES_KEY}; reduce retention, or raise that limit."

@@ -7,6 +7,8 @@
 `_reconcile` compares a partition's state with the current image, after every change of either. Tasks do the slow steps
 for many partitions at a time, and skip those whose state has changed while they were waiting. A partition name has one
 `_Slot` at a time, so the log of a recreated topic or a returning partition is created only after the old one is gone.
+
+The partitions of a deleted topic that is retained are drained like demoted ones, so that the catalog has their records.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.partition.errors import NotLeader, PartitionError, PartitionOpening, UnknownPartition
 from odradek.broker.partition.manager import PartitionManager, to_timeout_s
 from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.undeletion import complete_undeletion
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import Pool
@@ -196,7 +199,8 @@ class ClusterHosting:
     def list_draining(self, min_age_s: float) -> list[TopicIdPartition]:
         """Return the partitions that were demoted at least `min_age_s` ago, and still wait for their offload."""
         limit_s = self._loop.time() - min_age_s
-        return [slot.id for slot, demoted_s in self._demoted_s.items() if demoted_s <= limit_s]
+        draining = [slot.id for slot, demoted_s in self._demoted_s.items() if demoted_s <= limit_s]
+        return [each for each in draining if _exists(each, self._context.image())]
 
     def start(self) -> None:
         """Start acquiring partitions. The first image must have been published."""
@@ -223,6 +227,8 @@ class ClusterHosting:
         """Stop serving the partitions that were demoted or deleted, and start opening the new ones."""
         entries = (*delta.deleted_partitions, *delta.created_partitions, *delta.changed_partitions)
         self._reconcile(entry.topic_partition for entry in entries)
+        if erased_ids := image.find_erased_ids(delta):
+            self._reconcile([slot.tp for slot in self._demoted_s if slot.id.topic_id in erased_ids])
         for topic in delta.deleted_topics:
             self._partitions.topic_stats.remove_topic(topic.name)
             self._remote_stats.remove_topic(topic.name)
@@ -370,7 +376,7 @@ class ClusterHosting:
             if wanted_id is None:
                 self._forget_failures(tp)
                 self._end_opening(tp)
-            elif slot is not None and slot.state in (_State.SERVING, _State.DRAINING):
+            elif slot is not None and slot.id == wanted_id and slot.state in (_State.SERVING, _State.DRAINING):
                 self._serve(slot)
             elif slot is None or slot.state is not _State.OFFLINE:
                 if tp not in self._openings:
@@ -402,18 +408,22 @@ class ClusterHosting:
             self._end_opening(slot.tp)
         if (partition.leader_id, partition.leader_epoch) != (self._node_id, epoch):
             partition.update_leader_and_isr(self._node_id, epoch, (self._node_id,), 1)
+            complete_undeletion(partition, image)
 
     def _stop_serving(self, slot: _Slot, image: MetadataImage) -> bool:
         """Handle a demotion or deletion. Return whether the state has changed to DRAINING or RELEASING."""
-        topic = image.topics_by_id.get(slot.id.topic_id)
-        if slot.state is _State.RELEASING or (slot.state is _State.DRAINING and topic is not None):
+        has_data = image.has_data(slot.id.topic_id)
+        if slot.state is _State.RELEASING or (slot.state is _State.DRAINING and has_data):
             return False
-        if slot.state is _State.SERVING and topic is not None:
+        if slot.state is _State.SERVING and has_data:
             assert slot.owned is not None
-            slot.state, successor = _State.DRAINING, topic.partitions[slot.id.partition]
+            slot.state, partition = _State.DRAINING, slot.owned.partition
             self._demoted_s[slot] = self._loop.time()
             self._partitions.remove(slot.tp)
-            slot.owned.partition.update_leader_and_isr(successor.leader, successor.leader_epoch, (), 1)
+            if _exists(slot.id, image) and (successor := image.partition(slot.tp)) is not None:
+                partition.update_leader_and_isr(successor.leader, successor.leader_epoch, (), 1)
+            else:
+                partition.update_leader_and_isr(NO_LEADER, partition.leader_epoch, (), 1)
         else:
             self._begin_release(slot)
         return True
@@ -430,7 +440,7 @@ class ClusterHosting:
             slot.task.cancel()
         if slot.owned is not None:
             partition = slot.owned.partition
-            partition.is_deleted = slot.id.topic_id not in self._context.image().topics_by_id
+            partition.is_deleted = not _exists(slot.id, self._context.image())
             if partition.is_deleted:
                 partition.close(UnknownPartition(f"Topic {slot.tp.topic} was deleted."))
             else:
@@ -504,15 +514,24 @@ class ClusterHosting:
 
     async def _acquire(self) -> None:
         image = self._context.image()
+        # The database does not know names, so an undeleted partition must first be released under its old one.
+        renamed = {
+            (slot.id.topic_id, slot.id.partition)
+            for slot in (self._slots.values() if image.retained_topics else ())
+            if not _exists(slot.id, image)
+        }
         epochs = {
             slot.id: image.topics_by_id[slot.id.topic_id].partitions[slot.id.partition].leader_epoch
             for slot in self._acquiring
+            if (slot.id.topic_id, slot.id.partition) not in renamed
         }
         internal: list[_Slot] = []
         others: list[_Slot] = []
         demoted: list[TopicPartition] = []
+        deleted: list[TopicIdPartition] = []
         for partition_id in await self._context.database.acquire_partitions(epochs, image.end_offset):
-            if partition_id.topic_id not in self._context.image().topics_by_id:
+            if not _exists(partition_id, self._context.image()):
+                deleted.append(partition_id)
                 continue
             slot = _Slot(partition_id)
             if slot.tp not in self._slots:
@@ -527,6 +546,8 @@ class ClusterHosting:
             self._tasks.spawn("open", self._open(internal))
         if others:
             self._tasks.spawn("open", self._open_active_first(others))
+        if deleted:  # an undeletion may assign them to another broker
+            await self._context.database.release_partitions(dict.fromkeys(deleted, 0))
 
     async def _open_active_first(self, slots: list[_Slot]) -> None:
         """Open the partitions that have records to replay. If there are many others, queue those."""
@@ -656,8 +677,8 @@ class ClusterHosting:
     async def _release(self, slots: list[_Slot]) -> None:
         if tasks := {slot.task for slot in slots if slot.task is not None}:
             await asyncio.wait(tasks)
-        topic_ids = self._context.image().topics_by_id  # garbage collection deletes the rows of the other topics
-        end_offsets = {slot.id: _get_own_end_offset(slot) for slot in slots if slot.id.topic_id in topic_ids}
+        has_data = self._context.image().has_data  # garbage collection deletes the rows of the other topics
+        end_offsets = {slot.id: _get_own_end_offset(slot) for slot in slots if has_data(slot.id.topic_id)}
         if end_offsets:
             await self._context.database.release_partitions(end_offsets)
         # The next log has the same path, so background work on this one must not outlive it.
@@ -676,6 +697,12 @@ class ClusterHosting:
         self._remove(slot)
         self._reconcile([slot.tp])
         return True
+
+
+def _exists(partition_id: TopicIdPartition, image: MetadataImage) -> bool:
+    """Return False if a partition's topic has been deleted, or undeleted under another name."""
+    topic = image.topics_by_id.get(partition_id.topic_id)
+    return topic is not None and topic.name == partition_id.topic
 
 
 def _get_own_end_offset(slot: _Slot) -> int:

@@ -15,6 +15,7 @@ from functools import lru_cache
 from odradek.broker.metadata.access import AccessImageBuilder
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.image import (
+    RETAINED_TOPIC_RESOURCE,
     TOPIC_RESOURCE,
     BrokerImage,
     ConfigResource,
@@ -28,6 +29,7 @@ from odradek.broker.metadata.image import (
     UninterpretedRecordKey,
     iter_partition_deltas,
 )
+from odradek.broker.metadata.retained_topics import RetainedTopic, parse_retained_topic
 from odradek.protocol.stored.cluster import (
     AbortTransactionRecord,
     BeginTransactionRecord,
@@ -148,6 +150,7 @@ class MetadataImageBuilder:
             brokers=base.brokers if self._brokers is None else self._brokers,
             features=base.features if self._features is None else self._features,
             configs=self._build_configs(),
+            retained_topics=self._build_retained_topics(),
             next_producer_id=self._next_producer_id,
             access=self._access.build(),
             uninterpreted_records=base.uninterpreted_records
@@ -208,6 +211,21 @@ class MetadataImageBuilder:
             else:
                 configs.pop(resource, None)
         return configs
+
+    def _build_retained_topics(self) -> Mapping[bytes, RetainedTopic]:
+        changed = {
+            bytes.fromhex(name): values
+            for (resource_type, name), values in self._changed_configs.items()
+            if resource_type == RETAINED_TOPIC_RESOURCE
+        }
+        if not changed:
+            return self._base.retained_topics
+        topics = dict(self._base.retained_topics)
+        for topic_id, values in changed.items():
+            topics.pop(topic_id, None)
+            if (topic := parse_retained_topic(topic_id, values)) is not None:
+                topics[topic_id] = topic
+        return topics
 
     def _end_transaction(self, offset: int) -> list[tuple[MetadataRecord, int]]:
         if self._transaction_records is None:
@@ -334,6 +352,9 @@ class MetadataImageBuilder:
             keys = (*self._base.configs.get(resource, ()), *self._changed_configs.get(resource, ()))
             if "remote.storage.enable" in keys or "remote.log.delete.on.disable" in keys:
                 self.removed_tiered_ids.add(record.topic_id)
+            self._changed_configs[resource] = {}
+        resource = (RETAINED_TOPIC_RESOURCE, record.topic_id.hex())  # it describes an earlier deletion
+        if resource in self._base.configs or resource in self._changed_configs:
             self._changed_configs[resource] = {}
 
     # Configs and features.

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import AccessImage
+from odradek.broker.metadata.retained_topics import RetainedTopic
 from odradek.config.constants import MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG
 from odradek.protocol.uuids import RESERVED_UUID_COUNT
 from odradek.storage.types import TopicPartition
@@ -27,6 +28,7 @@ MIRROR_TOPIC_RESOURCE = 101
 SCHEMA_REGISTRY_RESOURCE = 102
 BACKUP_RESOURCE = 103
 DEFAULT_RETENTION_RESOURCE = 104
+RETAINED_TOPIC_RESOURCE = 105
 """The resources from 100 are specific to Odradek, and the config APIs must not expose them (ADR 37)."""
 
 ConfigResource = tuple[int, str]
@@ -126,6 +128,8 @@ class MetadataImage:
     brokers: Mapping[int, BrokerImage] = field(default_factory=dict)
     features: Mapping[str, int] = field(default_factory=dict)
     configs: Mapping[ConfigResource, Mapping[str, str]] = field(default_factory=dict)
+    retained_topics: Mapping[bytes, RetainedTopic] = field(default_factory=dict)
+    """The deleted and recently undeleted topics by id, parsed from `configs`."""
     kraft_version: int = 0
     """The `kraft.version` level, which is stored in control records rather than feature records."""
     next_producer_id: int = -1
@@ -141,6 +145,15 @@ class MetadataImage:
     def topic_config(self, name: str) -> Mapping[str, str]:
         """Return a topic's config overrides. The result is empty if there are none or the topic is unknown."""
         return self.configs.get((TOPIC_RESOURCE, name), {})
+
+    def has_data(self, topic_id: bytes) -> bool:
+        """Return whether a topic exists or can be undeleted, so that its records and state must be kept."""
+        return topic_id in self.topics_by_id or topic_id in self.retained_topics
+
+    def find_erased_ids(self, delta: "MetadataDelta") -> set[bytes]:
+        """Return the topics that `delta`, which leads to this image, has deleted for good."""
+        topic_ids = [*(topic.topic_id for topic in delta.deleted_topics), *delta.changed_retained_ids]
+        return {topic_id for topic_id in topic_ids if not self.has_data(topic_id)}
 
     def is_mirror_topic(self, name: str) -> bool:
         """Return whether the topic with this `name` belongs to a mirror and has not been promoted."""
@@ -199,6 +212,11 @@ class MetadataDelta(NamedTuple):
     brokers_changed: bool = False
     features_changed: bool = False
 
+    @property
+    def changed_retained_ids(self) -> list[bytes]:
+        """The retained topics that were added, changed or removed."""
+        return sorted(bytes.fromhex(name) for kind, name in self.changed_configs if kind == RETAINED_TOPIC_RESOURCE)
+
 
 def full_delta(image: MetadataImage) -> MetadataDelta:
     """Build the initial delta for a metadata publisher.
@@ -219,10 +237,15 @@ def full_delta(image: MetadataImage) -> MetadataDelta:
 
 def diff_images(old: MetadataImage, new: MetadataImage) -> MetadataDelta:
     """Return the delta between two images, for when the records between them are not available."""
-    deleted = tuple(topic for topic in old.topics_by_id.values() if topic.topic_id not in new.topics_by_id)
+
+    def find_in(image: MetadataImage, topic: TopicImage) -> TopicImage | None:
+        found = image.topics_by_id.get(topic.topic_id)
+        return found if found is not None and found.name == topic.name else None  # an undeletion can rename it
+
+    deleted = tuple(topic for topic in old.topics_by_id.values() if find_in(new, topic) is None)
     created_partitions, changed_partitions = [], []
     for topic in new.topics_by_id.values():
-        previous = old.topics_by_id.get(topic.topic_id)
+        previous = find_in(old, topic)
         for entry in iter_partition_deltas(topic):
             if previous is None or entry.partition >= len(previous.partitions):
                 created_partitions.append(entry)
@@ -230,7 +253,7 @@ def diff_images(old: MetadataImage, new: MetadataImage) -> MetadataDelta:
                 changed_partitions.append(entry)
     return MetadataDelta(
         deleted_topics=deleted,
-        created_topics=tuple(topic for topic in new.topics_by_id.values() if topic.topic_id not in old.topics_by_id),
+        created_topics=tuple(topic for topic in new.topics_by_id.values() if find_in(old, topic) is None),
         deleted_partitions=tuple(entry for topic in deleted for entry in iter_partition_deltas(topic)),
         created_partitions=tuple(created_partitions),
         changed_partitions=tuple(changed_partitions),

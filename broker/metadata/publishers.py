@@ -19,6 +19,7 @@ from odradek.broker.metadata.image import (
     GROUP_RESOURCE,
     MIRROR_RESOURCE,
     MIRROR_TOPIC_RESOURCE,
+    RETAINED_TOPIC_RESOURCE,
     TOPIC_RESOURCE,
     MetadataDelta,
     MetadataImage,
@@ -121,7 +122,7 @@ def _describe_changes(previous: MetadataImage, delta: MetadataDelta, image: Meta
             resource, previous.configs.get(resource, {}), image.configs.get(resource, {})
         )
     if previous.features:  # skip the bootstrap levels of a new cluster
-        for name, old, new in _diff(previous.features, image.features):
+        for name, old, new in diff_mappings(previous.features, image.features):
             yield "feature changed feature=%s level=%s previous_level=%s", (name, new or 0, old or 0)
     if image.access is not previous.access:
         yield from _describe_access_changes(previous, delta, image)
@@ -142,29 +143,31 @@ def _describe_config_changes(
     resource: tuple[int, str], old: Mapping[str, str], new: Mapping[str, str]
 ) -> Iterator[LogLine]:
     resource_type, name = resource
-    if resource_type in (BACKUP_RESOURCE, DEFAULT_RETENTION_RESOURCE):
+    if resource_type in (BACKUP_RESOURCE, DEFAULT_RETENTION_RESOURCE, RETAINED_TOPIC_RESOURCE):
         return
-    label, definitions = CONFIG_RESOURCE_TYPES.get(resource_type, (str(resource_type), {}))
+    label = CONFIG_RESOURCE_TYPES[resource_type][0] if resource_type in CONFIG_RESOURCE_TYPES else str(resource_type)
 
     def format_entry(key: str, value: str | None) -> str:
-        if value is None:
-            return f"{key} (removed)"
-        if (resource_type, key) in MIRROR_STATE_KEYS:
-            return f"{key}={value}"
-        definition = definitions.get(key)
-        return f"{key}={HIDDEN if definition is None or definition.is_sensitive else value}"
+        return f"{key} (removed)" if value is None else f"{key}={redact_config(resource_type, key, value)}"
 
-    changes_text = ", ".join(format_entry(key, value) for key, _, value in _diff(old, new))
+    changes_text = ", ".join(format_entry(key, value) for key, _, value in diff_mappings(old, new))
     if changes_text:
         yield "configs changed %s=%s %s", (label, name or "(default)", changes_text)
 
 
+def redact_config(resource_type: int, key: str, value: str) -> str:
+    """Return a config's value for a log, or a placeholder if it is sensitive or unknown."""
+    definition = CONFIG_RESOURCE_TYPES.get(resource_type, ("", {}))[1].get(key)
+    is_public = (resource_type, key) in MIRROR_STATE_KEYS or (definition is not None and not definition.is_sensitive)
+    return value if is_public else HIDDEN
+
+
 def _describe_access_changes(previous: MetadataImage, delta: MetadataDelta, image: MetadataImage) -> Iterator[LogLine]:
-    for entity, _, quotas in _diff(previous.access.quotas, image.access.quotas):
+    for entity, _, quotas in diff_mappings(previous.access.quotas, image.access.quotas):
         entity_text = " ".join(f"{entity_type}={'(default)' if name is None else name}" for entity_type, name in entity)
         quota_text = ", ".join(f"{key}={value:g}" for key, value in sorted((quotas or {}).items()))
         yield "quotas changed %s %s", (entity_text, quota_text or "(removed)")
-    for (user, mechanism), _, credential in _diff(previous.access.credentials, image.access.credentials):
+    for (user, mechanism), _, credential in diff_mappings(previous.access.credentials, image.access.credentials):
         action = "removed" if credential is None else "set"
         yield f"credential {action} user=%s mechanism=%s", (user, get_mechanism_name(mechanism))
     for acl_id in delta.changed_acl_ids:
@@ -173,20 +176,30 @@ def _describe_access_changes(previous: MetadataImage, delta: MetadataDelta, imag
             yield "acl %s %s", ("removed" if new is None else "added", _format_acl(acl))
 
 
-def _format_acl(acl: Acl) -> str:
-    """Format an ACL with the field names of the audit log. The client's strings are escaped."""
+def describe_acl(acl: Acl) -> dict[str, str]:
+    """Return the fields of an ACL for a log."""
 
     def name(enum: type[IntEnum], code: int) -> str:
         return next((member.name for member in enum if member == code), str(code))
 
-    return (
-        f"permission={name(AclPermissionType, acl.permission_type)} principal={acl.principal!r} host={acl.host!r} "
-        f"operation={name(AclOperation, acl.operation)} resource_type={name(ResourceType, acl.resource_type)} "
-        f"pattern_type={name(PatternType, acl.pattern_type)} resource={acl.resource_name!r}"
-    )
+    return {
+        "permission": name(AclPermissionType, acl.permission_type),
+        "principal": acl.principal,
+        "host": acl.host,
+        "operation": name(AclOperation, acl.operation),
+        "resource_type": name(ResourceType, acl.resource_type),
+        "pattern_type": name(PatternType, acl.pattern_type),
+        "resource": acl.resource_name,
+    }
 
 
-def _diff(old: Mapping[K, V], new: Mapping[K, V]) -> Iterator[tuple[K, V | None, V | None]]:
+def _format_acl(acl: Acl) -> str:
+    """Format an ACL. The client's strings are escaped."""
+    fields = describe_acl(acl).items()
+    return " ".join(f"{key}={repr(text) if key in ('principal', 'host', 'resource') else text}" for key, text in fields)
+
+
+def diff_mappings(old: Mapping[K, V], new: Mapping[K, V]) -> Iterator[tuple[K, V | None, V | None]]:
     """Yield (key, old value, new value) for each entry that differs."""
     if old is new:
         return

@@ -15,7 +15,7 @@ from odradek.broker.metadata.image import (
     MetadataImage,
     TopicImage,
 )
-from odradek.broker.partition.errors import LeaseExpired, NotLeader, PartitionError, PartitionOffline
+from odradek.broker.partition.errors import LeaseExpired, NotLeader, PartitionError, PartitionOffline, UnknownPartition
 from odradek.broker.partition.fetch_positions import FetchPositions
 from odradek.broker.partition.log_budget import LogBudget
 from odradek.broker.partition.partition import BackgroundIo, DeliveryService, Partition
@@ -218,6 +218,13 @@ class PartitionManager:
         if partition is not None:
             self.on_changed(partition)
         return partition
+
+    def delete(self, tp: TopicPartition) -> None:
+        """Forget a partition of a deleted topic, and fail its waiting requests. Its log stays open."""
+        partition = self.remove(tp)
+        if partition is not None:
+            partition.is_deleted = True
+            partition.close(UnknownPartition(f"Topic {tp.topic} was deleted."))
 
     def reconfigure_in_steps(self, delta: MetadataDelta, image: MetadataImage) -> Iterator[None]:
         """Apply changed configs, and handle the directories that failed while `hosting` applied the same delta.

@@ -23,6 +23,7 @@ from odradek.broker.metadata.topic_names import TRANSACTION_STATE
 from odradek.broker.partition.errors import PartitionError, UnknownPartition
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.undeletion import complete_undeletion
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import sliced
 from odradek.config.views import LogConfig
@@ -310,6 +311,8 @@ class SingleNodeHosting:
         partition.update_leader_and_isr(
             partition_image.leader, partition_image.leader_epoch, partition_image.isr, len(partition_image.replicas)
         )
+        if image.retained_topics:
+            complete_undeletion(partition, image)
 
     def _keep_offline_if_unavailable(self, entry: PartitionDelta) -> bool:
         """Return whether an existing partition must stay offline until the next restart.
@@ -403,13 +406,9 @@ class SingleNodeHosting:
             tp = TopicPartition(topic.name, index)
             self._postponed.pop(tp, None)
             self._logs_without_topic_id.pop(tp, None)
-            partition = self._partitions.remove(tp)
-            if partition is not None:
-                partition.is_deleted = True
-                partition.close(UnknownPartition(f"Topic {tp.topic} was deleted."))
+            self._partitions.delete(tp)
             try:
-                has_log = partition is not None or tp in self._logs.logs
-                if has_log or self._logs.has_offline_log(tp):
+                if tp in self._logs.logs or self._logs.has_offline_log(tp):
                     self._logs.delete(tp, delay_ms=delay_ms)
                 else:
                     self._logs.drop_future_log(tp, delay_ms=delay_ms)  # the current log is in an offline directory

@@ -1,9 +1,9 @@
-"""The audit log and counters of logins and authorization decisions.
+"""The audit log of changes, logins and authorization decisions, and their counters.
 
-Events go to the `odradek.audit` logger: logins and denials at INFO level, and allowed operations at DEBUG level. Each
-type of event has its own rate limit, so that a flood of failed logins cannot hide denials. Anonymous clients have
-separate limits, and no source of events (a principal, or an anonymous address) can use all of one.
-Counters are always exact.
+Events go to the `odradek.audit` logger: allowed operations at DEBUG level, and the others at INFO level. Every change
+is logged. Each other type of event has its own rate limit, so that a flood of failed logins cannot hide denials.
+Anonymous clients have separate limits, and no source of events (a principal, or an anonymous address) can use all of
+one. Counters are always exact.
 """
 
 from __future__ import annotations
@@ -53,6 +53,19 @@ class FailedLogin(NamedTuple):
     listener: str
     mechanism: str
     reason: str
+
+
+class Change(NamedTuple):
+    """An administrative change.
+
+    Attributes:
+        fields: What has changed, with its `old` and `new` value. None is omitted.
+        is_confirmed: False if the request has timed out or was abandoned, so that the change may still take effect.
+    """
+
+    event: str
+    fields: Mapping[str, object]
+    is_confirmed: bool = True
 
 
 Event = TypeVar("Event")
@@ -188,6 +201,12 @@ class AuditLog:
             resource=name,
             api="HTTP" if api_key < 0 else ApiKey(api_key).name,
         )
+
+    def record_change(self, change: Change, principal: str, host: str, client_id: str | None = None) -> None:
+        """Record an administrative change. `host` is the client's IP address."""
+        fields = {"principal": principal, "host": host, "client_id": client_id or None, **change.fields}
+        fields["confirmed"] = None if change.is_confirmed else "false"
+        self._write(logging.INFO, change.event, **{key: str(each) for key, each in fields.items() if each is not None})
 
     def record_console_action(
         self, action: str, *, principal: str, host: str, error: str, details: Mapping[str, str]

@@ -14,7 +14,9 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
+from odradek.broker.api.admin.deleted_topics import DeletedTopicsApi
 from odradek.broker.api.admin.mirrors import MirrorsApi
+from odradek.broker.api.audit import ChangeAuditor
 from odradek.broker.api.authentication import SaslGate
 from odradek.broker.api.controller_listener import build_controller_handler_table
 from odradek.broker.api.dispatcher import RequestDispatcher
@@ -453,6 +455,7 @@ class Broker:
         controller.subscribe(self._network.quotas.on_metadata_update)
         credentials = CredentialPublisher(self._network.socket_server, controller.image, lambda: self._peers.user)
         controller.subscribe(credentials.on_metadata_update)
+        controller.subscribe(self._mode.deleted_topics.on_metadata_update)
         controller.subscribe(self._maintenance.cleaner.on_metadata_update)
         controller.subscribe(self._maintenance.log_dir_moves.on_metadata_update)
         subscribe_mode()
@@ -488,6 +491,7 @@ class Broker:
         self._storage.log_dir_monitor.start(runtime.scheduler, self._storage.metadata_dir)
         self._network.quotas.start(runtime.scheduler)
         await self._maintenance.start(runtime.scheduler)
+        self._mode.deleted_topics.start(runtime.scheduler)
         self._mode.start_background()
         interval_ms = runtime.config.metadata_log_max_snapshot_interval_ms or METADATA_MAINTENANCE_INTERVAL_MS
         runtime.scheduler.schedule_periodic(
@@ -508,7 +512,11 @@ class Broker:
     async def _open_listeners(self) -> None:
         runtime, network = self._runtime, self._network
         assert self._coordinators is not None
+        auditor = ChangeAuditor(
+            runtime.audit, self._controller.get_image, self._storage.partitions, self._coordinators.groups
+        )
         routes, self._fetch_api, self._share_fetch = build_routes(
+            auditor=auditor,
             runtime=runtime,
             mode=self._mode,
             network=network,
@@ -543,7 +551,10 @@ class Broker:
         network.sasl.start(runtime.tasks)
         unadvertised_routes = self._get_forwarder().routes() if self._mode.serves_peers else {}
         peer_listener = network.socket_server.inter_broker_listener.name if self._mode.serves_peers else None
-        unadvertised_routes |= MirrorsApi(self.mirrors.load, peer_listener).routes()
+        unadvertised_routes |= auditor.wrap(
+            MirrorsApi(self.mirrors.load, peer_listener).routes()
+            | DeletedTopicsApi(self._mode.deleted_topics, self._controller, runtime.config).routes()
+        )
         network.socket_server.open(
             create_dispatcher(self._wrap_routes(routes, self._controller.get_image) | unadvertised_routes),
             create_dispatcher(controller_routes) if controller_names else None,

@@ -23,8 +23,9 @@ from odradek.broker.cluster.catalog.maintenance import StoreMaintenance
 from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.catalog.pack_cache import DiskPackCache
 from odradek.broker.cluster.catalog.release_check import ReleaseCheck
+from odradek.broker.cluster.catalog.retained_topics import ClusterDeletedTopicManager
 from odradek.broker.cluster.clock import ClusterClock
-from odradek.broker.cluster.context import ClusterContext, create_store
+from odradek.broker.cluster.context import ClusterContext, OwnedPartition, create_store
 from odradek.broker.cluster.controller import SharedController
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.database_durability import REPLICATED_STORAGE_KEY, DatabaseDurabilityMonitor
@@ -222,6 +223,14 @@ class ClusterMode:
         self.store_maintenance = StoreMaintenance(
             context, self.clock, runtime.expiry_clock, lambda: self.membership.current
         )
+        self.deleted_topics = ClusterDeletedTopicManager(
+            self.controller,
+            storage.partitions,
+            runtime.dynamic_config.resolver,
+            runtime.expiry_clock.now_ms,
+            context=context,
+            usage=self.database_usage,
+        )
         self.remote_monitor = RemoteTierMonitor(store=context.store, catalog=None, stats=self.remote_stats)
         self.cluster_monitor = ClusterMonitor(
             context=context,
@@ -247,7 +256,7 @@ class ClusterMode:
             logs=logs,
             wal=self.wal,
             offloader=self.offloader,
-            prepare_log=self.hydrator.prepare_log,
+            prepare_log=self._prepare_log,
             check_release=lambda partitions: self.release_check.run(partitions),
             stop_maintenance=lambda tp: self.maintenance.stop_work_on(tp),
             refresh_metadata=lambda: self.controller.refresh(),
@@ -255,6 +264,11 @@ class ClusterMode:
             max_rejected_producers=self._runtime.limits.max_rejected_producers,
         )
         return self.host
+
+    async def _prepare_log(self, owned: OwnedPartition) -> None:
+        if owned.id.topic_id in self.controller.image.retained_topics:  # retention has paused while it was deleted
+            await self.store_maintenance.retention.expire(owned)
+        await self.hydrator.prepare_log(owned)
 
     def lifecycle_steps(self, shared: SharedSteps) -> Sequence[LifecycleStep]:
         """See `BrokerMode`. The lifecycle does not stop a step that has failed, so `noop` steps release resources."""
@@ -364,6 +378,7 @@ class ClusterMode:
         )
         if self._cluster.is_store_claimed:  # otherwise startup has probed it
             self.context.tasks.spawn("store probe", self.context.store.probe(self.context.writer.node_id))
+        self.database_usage.free_space = self.deleted_topics.free
         get = self._runtime.static_resolver.get
         self.store_maintenance.start(
             get("log.retention.check.interval.ms"), get("log.initial.task.delay.ms"), self.database_usage.is_at_limit

@@ -224,7 +224,11 @@ class StorageComponents:
             runtime.config,
             runtime.dynamic_config.resolver,
             partial(accepts_replicas, runtime.dynamic_config, self.logs),
-        )._replace(replicas=runtime.replica_policy)
+        )._replace(replicas=runtime.replica_policy, find_log_start=self._find_log_start)
+
+    def _find_log_start(self, tp: TopicPartition, topic_id: bytes) -> int | None:
+        log = None if self.is_cache else self.logs.logs.get(tp)  # a cluster's database stores the offset
+        return log.log_start_to_checkpoint if log is not None and log.topic_id == topic_id else None
 
     async def lock_dirs(self, configured_id: str | None) -> None:
         """Lock the log and metadata directories and read the cluster id.

@@ -29,6 +29,7 @@ from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.partition.internal_scan import find_previous_marker_ms, scan_partition
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition, TransactionMarker
+from odradek.broker.partition.undeletion import find_next_deletion
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.timeouts import timeout
@@ -137,6 +138,9 @@ class ConsistencyRepair:
     async def _end_if_hanging(self, transaction: OpenTransaction, history: TransactionHistory) -> None:
         tp, producer_id, epoch, first_offset = transaction
         partition, is_known = self._partitions.get(*tp), history.is_known(transaction)
+        deletion = find_next_deletion(partition, first_offset, self._image)
+        if deletion is not None and deletion.name != tp.topic:
+            return  # its coordinator knows the topic's former name, and ends it through the metadata
         if is_known and (partition.acknowledgement.has_wal or partition.log.config.flushes_every_append):
             return  # no earlier transaction has completed without a durable marker
         producer, marker_ms = partition.log.producer_state.producers[producer_id], None

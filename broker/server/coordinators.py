@@ -15,14 +15,20 @@ from odradek.broker.coordinator.share.default_persister import DefaultStatePersi
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
 from odradek.broker.coordinator.transaction.markers import MarkerAppender, TransactionMarkerSender
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
+from odradek.broker.coordinator.transaction.state import TransactionMetadata
 from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.metadata.controller.result import ControllerResult
+from odradek.broker.metadata.controller.retention import plan_outcome
 from odradek.broker.metadata.dynamic_config import DynamicConfigCache
 from odradek.broker.metadata.features import transaction_version
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_delta
+from odradek.broker.metadata.retained_topics import RetainedMarker
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import LocalMarkerAppender, TransactionVerifier, VerifyPartitions
 from odradek.broker.runtime.executors import Pool
+from odradek.broker.runtime.waiting import MaybeAwaitable
 from odradek.broker.server.components import RuntimeComponents
 from odradek.config.builders import (
     build_consumer_group_config,
@@ -69,6 +75,7 @@ class CoordinatorComponents:
             self._route_markers(),
             lambda tp: controller.image.partition(tp) is not None,
             runtime.scheduler,
+            self._record_outcome,
         )
         self.transactions = TransactionCoordinator(
             node_id=runtime.config.node_id,
@@ -134,6 +141,7 @@ class CoordinatorComponents:
             share_config=DynamicConfigCache(runtime.dynamic_config, controller.get_image, build_share_group_config),
             streams_config=DynamicConfigCache(runtime.dynamic_config, controller.get_image, build_streams_group_config),
             persister=self.persister,
+            refresh_metadata=controller.refresh,
             list_end_offsets=partial(list_end_offsets, partitions, controller.get_image, peers),
             run_in_executor=run_in_executor,
             limits=runtime.limits,
@@ -143,6 +151,17 @@ class CoordinatorComponents:
         runtime.limits.state.sources += self.groups.list_state_sources() + self.share_state.list_state_sources()
         self.marker_appender.register_handler(CONSUMER_OFFSETS_TOPIC, self.groups.end_transaction)
         self.is_usage_known = False  # whether all state has been loaded and measured
+
+    def _record_outcome(self, transaction: TransactionMetadata, marker: TransactionMarker) -> MaybeAwaitable[None]:
+        def plan(image: MetadataImage) -> ControllerResult[None]:
+            retained = RetainedMarker(
+                marker.producer_epoch, marker.is_commit, marker.coordinator_epoch, marker.transaction_version
+            )
+            records = plan_outcome(image, marker.producer_id, retained, transaction.partitions, transaction.started_ms)
+            return ControllerResult(records, None)
+
+        image = self._controller.image
+        return self._controller.execute(plan) if image.retained_topics and plan(image).records else None
 
     def _route_markers(self) -> MarkerAppender:
         return self.marker_appender.append_marker

@@ -13,6 +13,7 @@ from odradek.broker.api.admin.partitions import ElectLeadersApi, ReassignmentsAp
 from odradek.broker.api.admin.quotas import ClientQuotasApi
 from odradek.broker.api.admin.security import AclsApi, SaslApi, ScramCredentialsApi
 from odradek.broker.api.admin.topics import TopicsApi
+from odradek.broker.api.audit import ChangeAuditor
 from odradek.broker.api.fetch.handler import FetchApi, require_remote_reader
 from odradek.broker.api.fetch.list_offsets import ListOffsetsApi
 from odradek.broker.api.groups.admin import GroupAdminApi
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
 
 def build_routes(
     *,
+    auditor: ChangeAuditor,
     runtime: RuntimeComponents,
     mode: BrokerMode,
     network: NetworkComponents,
@@ -119,7 +121,7 @@ def build_routes(
         fetch,
         list_offsets,
         share_fetch,
-        MetadataApi(controller, config),
+        MetadataApi(controller, config, auditor.record_auto_creation),
         TopicsApi(controller, lambda overrides: describe_topic(runtime.dynamic_config.resolver(image()), overrides)),
         DescribeConfigsApi(image, runtime.dynamic_config.resolver, config.node_id, controller.refresh),
         AlterConfigsApi(
@@ -147,12 +149,12 @@ def build_routes(
         ClassicGroupApi(groups),
         ConsumerGroupApi(groups, group_config, image),
         ShareGroupRoutes(groups, image),
-        StreamsGroupRoutes(groups, group_config, controller),
+        StreamsGroupRoutes(groups, group_config, controller, auditor.record_auto_creation),
         GroupOffsetsApi(groups, image, partitions),
         GroupAdminApi(groups),
         ApiVersionsApi(lambda: telemetry.select_advertised(routes), image, config.node_id),
     )
-    routes: dict[ApiKey, Route] = build_handler_table(handlers)
+    routes: dict[ApiKey, Route] = auditor.wrap(build_handler_table(handlers))
     return routes, fetch, share_fetch
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.background.backup.manager import BackupManager
+from odradek.broker.background.deleted_topics import DeletedTopicManager
 from odradek.broker.client.peers import Peers
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.brokers import BrokerRegistration
@@ -72,6 +73,10 @@ class BrokerMode(Protocol):
     @property
     def controller(self) -> Controller:
         """Provides and changes the metadata, which one of the lifecycle steps loads."""
+
+    @property
+    def deleted_topics(self) -> DeletedTopicManager:
+        """Keeps the deleted topics that can be undeleted."""
 
     @property
     def remote_reader(self) -> RemoteLogReader | None:

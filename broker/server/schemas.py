@@ -78,6 +78,7 @@ class RegistryComponents:
             processor=processor,
             max_list_bytes=runtime.limits.registry_list_bytes,
             authorizer=runtime.authorizer,
+            audit=runtime.audit,
             get_groups=get_groups,
             get_forwarder=get_forwarder,
         )

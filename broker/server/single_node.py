@@ -14,6 +14,7 @@ from odradek.broker.api.transactions.admin import PartitionTransactionsApi
 from odradek.broker.background.backup.manager import BackupManager
 from odradek.broker.background.backup.source import BackupSource
 from odradek.broker.background.dir_monitor import LogDirReporter
+from odradek.broker.background.retained_logs import LocalDeletedTopicManager
 from odradek.broker.client.peers import NoPeers
 from odradek.broker.metadata.controller.quorum_controller import QuorumController
 from odradek.broker.metadata.image import MetadataImage
@@ -95,6 +96,20 @@ class SingleNodeMode:
         )
         self.maintenance = maintenance = MaintenanceComponents(runtime=runtime, storage=storage, controller=controller)
         maintenance.disk_budget.checkpoint_journal = lambda disk: self._journals[disk].checkpoint()
+        self.deleted_topics = LocalDeletedTopicManager(
+            controller,
+            storage.partitions,
+            runtime.dynamic_config.resolver,
+            runtime.expiry_clock.now_ms,
+            fs=storage.fs,
+            logs=storage.logs,
+            executors=runtime.executors,
+            durability=storage.background_io,
+            checkpoints=maintenance.checkpoints,
+            dir_monitor=storage.log_dir_monitor,
+            stop_maintenance=maintenance.stop_work_on,
+        )
+        maintenance.disk_budget.free_retained_logs = self.deleted_topics.free
         self._remote: RemoteComponents | None = None
         if runtime.config.is_tiering_enabled:
             from odradek.broker.server import remote
@@ -232,6 +247,7 @@ class SingleNodeMode:
         try:
             self.controller.load(log)
             storage.logs.deleted_logs.deleted_topic_ids = log.removed_ids
+            storage.logs.retained_logs.topic_ids = set(self.controller.image.retained_topics)
             await shared.apply_configs()
             storage.metadata_dir.persist_meta_properties()
         except BaseException:
@@ -271,6 +287,7 @@ class SingleNodeMode:
     async def _start_controller(self, shared: SharedSteps) -> None:
         runtime, storage = self._runtime, self.storage
         prepare_update = partial(self._hosting.prepare_update, run_io=storage.run_log_creation)
+        self.controller.subscribe(lambda delta, image: None, self.deleted_topics.before_metadata_update)
         self.controller.subscribe(self._hosting.on_metadata_update, prepare_update)
         shared.subscribe(self._subscribe_services)
         unload_duplicates = partial(self._hosting.unload_unused_duplicates, self.controller.image)

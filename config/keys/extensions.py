@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from odradek.config.constants import COMPATIBILITY_LEVELS
+from odradek.config.constants import COMPATIBILITY_LEVELS, DELETED_TOPIC_RETENTION_KEY
 from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator, Range
 from odradek.config.keys.helpers import (
     BOOLEAN,
@@ -468,6 +468,16 @@ KEYS: tuple[ConfigKey, ...] = (
         None,
         "Whether every append is synced to disk before it is acknowledged, including offset commits and records with "
         "acks=1. It uses the journal where there is one, and has no effect in a cluster.",
+    ),
+    broker_key(
+        DELETED_TOPIC_RETENTION_KEY,
+        LONG,
+        86_400_000,
+        Range(0, 365 * 86_400_000),
+        "How long a deleted topic can be brought back with `odradek topics undelete`. It is erased earlier if its "
+        "space is needed, or if all its records would have expired. 0 makes every deletion permanent, and erases the "
+        "topics that are already deleted.",
+        CLUSTER_WIDE,
     ),
     broker_key(
         "odradek.log.retention.enable",

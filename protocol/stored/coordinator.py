@@ -22,9 +22,9 @@ def collect_record_types(*modules: Any) -> dict[int, tuple[type, type]]:
 @cache
 def group_record_types() -> dict[int, tuple[type, type]]:
     """Return the key and value classes of `__consumer_offsets` by record type."""
-    from odradek.protocol.stored import share_group, streams_group
+    from odradek.protocol.stored import retained_offset, share_group, streams_group
 
-    return collect_record_types(group, consumer_group, share_group, streams_group)
+    return collect_record_types(group, consumer_group, share_group, streams_group, retained_offset)
 
 
 @cache

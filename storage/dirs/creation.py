@@ -40,6 +40,8 @@ class NewLog(NamedTuple):
     """Called with the new log in the thread that creates it. A StorageError fails the creation."""
     start_offset: int = 0
     """The base offset of the first segment."""
+    retained_path: str = ""
+    """The retained log that is reopened instead of creating an empty one."""
 
 
 class CreationResult(NamedTuple):
@@ -103,6 +105,8 @@ class LogCreation:
                 continue
             try:
                 create = partial(self._create_in, log_dir, new_log)
+                if new_log.retained_path:
+                    return log_dir.disk.run_unless_stalled(create, lambda _: None, is_long=True), log_dir
                 return log_dir.disk.run_unless_stalled(create, self._discard_new_log), log_dir
             except StorageFailure as failure:
                 if failure.path is None:  # a name collision, which is not a fault of the directory
@@ -125,9 +129,13 @@ class LogCreation:
             # After a crash, a deleted log's offsets would apply to this one.
             if log_dir.has_checkpointed_offset(new_log.tp):
                 log_dir.retain_checkpoint_entries(self._has_log)
+            if new_log.retained_path:
+                return self._log_factory.undelete(
+                    new_log.retained_path, path, new_log.tp, new_log.config, new_log.topic_id
+                )
             log = self._log_factory.create(path, new_log.tp, new_log.config, new_log.topic_id, new_log.start_offset)
         except StorageFailure:
-            if is_new_path:
+            if is_new_path and not new_log.retained_path:
                 self._undo_creation(path)
             raise
         if new_log.initialize is not None:

@@ -468,14 +468,35 @@ class LogFactory:
             StorageFailure: A file operation failed.
         """
         try:
-            if self._fs.exists(path) and self._fs.list_dir(path) and not holds_log(self._fs, path):
-                # Deleting the topic would otherwise delete the unrelated files in this directory.
-                name = suffixed_dir_name(tp, self._rng.random_bytes(16).hex(), STRAY_DIR_SUFFIX)
-                logger.warning("renaming directory that has the name of a new partition dir=%s to=%s", path, name)
-                self._fs.rename(path, os.path.join(os.path.dirname(path), name))
+            self._move_unrelated_files(path, tp)
         except OSError as error:
             raise to_storage_failure("create", error, path) from error
         return self._create(path, tp, config, topic_id, start_offset)
+
+    def _move_unrelated_files(self, path: str, tp: TopicPartition) -> None:
+        if self._fs.exists(path) and self._fs.list_dir(path) and not holds_log(self._fs, path):
+            # Deleting the topic would otherwise delete the unrelated files in this directory.
+            name = suffixed_dir_name(tp, self._rng.random_bytes(16).hex(), STRAY_DIR_SUFFIX)
+            logger.warning("renaming directory that has the name of a new partition dir=%s to=%s", path, name)
+            self._fs.rename(path, os.path.join(os.path.dirname(path), name))
+
+    def undelete(
+        self, retained_path: str, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None
+    ) -> PartitionLog:
+        """Rename a retained log to `path`, unless an earlier attempt has done so, and open it. Raises like `load`."""
+        try:
+            if self._fs.exists(retained_path):
+                self._move_unrelated_files(path, tp)
+                self._fs.rename(retained_path, path)
+            elif not self._fs.exists(path):
+                raise StorageFailure(f"the retained log {retained_path} has been removed")
+            self._fs.sync_dir(os.path.dirname(path))  # the journal is not replayed into a `-delete` directory
+            files = [parse_segment_file(entry.name) for entry in self._fs.list_dir(path)]
+        except OSError as error:
+            raise to_storage_failure("undelete", error, path) from error
+        offset = max((f.base_offset for f in files if f and f.extension == LOG_SUFFIX and not f.suffix), default=0)
+        parameters = LoadParameters(recovery_point=offset, high_watermark=offset, cleaner_offset=0, is_rewritten=True)
+        return self._open(path, tp, config, parameters, topic_id=topic_id)
 
     def _create(
         self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None, start_offset: int

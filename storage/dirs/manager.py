@@ -4,8 +4,8 @@ Startup requires distinct, unlocked directories with matching cluster and node I
 directories go offline, and at least one must remain. Unrecognized files and directories are never modified.
 
 LogManager is a facade over `registry` (log locations and checkpoints), `loader` (opening and closing), `placement`
-(directory selection), `creation`, `future_logs` (log directory moves), `renames` (deletion) and `reconciliation`
-(startup checks).
+(directory selection), `creation`, `future_logs` (log directory moves), `renames` (deletion), `retained` (deleted
+topics) and `reconciliation` (startup checks).
 
 Unless stated otherwise, methods that modify the logs must be called on one thread, which in the broker is the event
 loop thread. See Kafka's LogManager, KIP-112 and KIP-858.
@@ -105,6 +105,7 @@ class LogManager:
         "logs",
         "open_files",
         "page_cache",
+        "retained_logs",
         "stats",
     )
 
@@ -137,6 +138,7 @@ class LogManager:
         self.future_logs: Mapping[TopicPartition, FutureLog] = self._registry.future_logs
         self._renamer = LogRenamer(fs, clock, rng, self._registry)
         self.deleted_logs = self._renamer.deleted_logs
+        self.retained_logs = self._renamer.retained_logs
         self._future_log_manager = FutureLogManager(fs, self._registry, self._log_factory, self._renamer)
         self._dir_selector = LogDirSelector(self._registry)
         self._reconciler = LogReconciler(self._registry, self._renamer, self._future_log_manager)
@@ -291,8 +293,12 @@ class LogManager:
                 self._register_loaded_logs(loader)
                 self._delete_duplicate_logs(loader)
         for loader in self.loaders:
-            copies = {path for paths in loader.missing_logs.copies.values() for path in paths}
-            self._resume_deletions(loader.log_dir, [path for path in loader.paths_to_delete if path not in copies])
+            kept, copies = self.retained_logs.claim(loader.log_dir, loader.paths_to_delete), loader.missing_logs.copies
+            loader.missing_logs.copies = {
+                key: others for key, paths in copies.items() if (others := [each for each in paths if each not in kept])
+            }
+            kept.update(*copies.values())
+            self._resume_deletions(loader.log_dir, [path for path in loader.paths_to_delete if path not in kept])
         if any(loader.has_stale_recovery_points for loader in self.loaders):
             self._registry.write_to_online_dirs(partial(self.write_checkpoints, RECOVERY_POINT_CHECKPOINT))
 
@@ -509,6 +515,8 @@ class LogManager:
                 the log had records and its directory was removed; an empty one then marks the log as damaged.
             OSError: That directory could not be created.
         """
+        if self.retained_logs.find(topic_id, tp.partition) is not None:
+            return  # the creation completes an undeletion
         # The assigned directory comes first, even if another one is offline, or the next checkpoint would drop the
         # log's offsets. After a move, the source may list the log too, with an older offset.
         for loader in self.loaders:
@@ -567,11 +575,16 @@ class LogManager:
         return LogCreation(
             self._fs,
             self._log_factory,
-            [(new_log, self._dir_selector.eligible_dirs(new_log.tp, new_log.directory_id)) for new_log in new_logs],
+            [self._place(new_log) for new_log in new_logs],
             log_counts=self._registry.log_counts() if len(self.dirs) > 1 else Counter(),
             has_log=lambda tp: tp in self.future_logs or tp in self.logs,
             deleted_logs=self.deleted_logs,
         )
+
+    def _place(self, new_log: NewLog) -> tuple[NewLog, Sequence[LogDir]]:
+        if (retained := self.retained_logs.find(new_log.topic_id, new_log.tp.partition)) is not None:
+            return new_log._replace(retained_path=retained.path), [retained.log_dir]
+        return new_log, self._dir_selector.eligible_dirs(new_log.tp, new_log.directory_id)
 
     def finish_creation(self, result: CreationResult) -> dict[TopicPartition, StorageError]:
         """Register the created logs and clear their preferred directories.
@@ -587,6 +600,9 @@ class LogManager:
             if log_dir.is_online:
                 self._registry.add(tp, log, log_dir)
                 self._dir_selector.preferred_dirs.pop(tp, None)
+                if log.topic_id is not None and self.retained_logs.find(log.topic_id, tp.partition) is not None:
+                    self.retained_logs.remove(log.topic_id, tp.partition)
+                    self.set_cleaner_checkpoint(tp, 0)  # without an entry, startup takes compaction's gaps for damage
             else:
                 log.close_without_flush()
                 errors[tp] = StorageFailure(f"log directory {log_dir.path} went offline", log_dir.path)
@@ -625,6 +641,12 @@ class LogManager:
                     self._renamer.delete_unloaded_log(tp, log_dir.offline_logs.pop(tp).path, log_dir, delay_ms)
         finally:
             self.drop_future_log(tp, delay_ms=delay_ms)
+
+    def release_retained_logs(self, topic_id: bytes) -> None:
+        """Schedule the immediate deletion of a topic's retained logs, if it has any."""
+        self.retained_logs.topic_ids.discard(topic_id)
+        for log in self.retained_logs.by_topic.pop(topic_id, {}).values():
+            self.deleted_logs.schedule(0, log.log_dir, log.path)
 
     def mark_stray(self, tp: TopicPartition) -> None:
         """Close a log that is not in the metadata and rename it to `-stray`, keeping its files.

@@ -16,9 +16,10 @@ from typing import NamedTuple
 from odradek.storage.dirs.loader import to_storage_failure
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.registry import LogRegistry
+from odradek.storage.dirs.retained import RetainedLog, RetainedLogs, seal
 from odradek.storage.env.clock import Clock, Rng, monotonic_ms
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import DiskFull, StorageFailure
+from odradek.storage.errors import DiskFull, StorageError, StorageFailure
 from odradek.storage.log.deletion_queue import remove_log_files
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.names import (
@@ -213,7 +214,7 @@ class LogDeletionQueue:
 class LogRenamer:
     """Renames partition directories. A failed rename takes the log directory offline, unless the disk is full."""
 
-    __slots__ = ("_clock", "_fs", "_registry", "_rng", "deleted_logs")
+    __slots__ = ("_clock", "_fs", "_registry", "_rng", "deleted_logs", "retained_logs")
 
     def __init__(self, fs: FileSystem, clock: Clock, rng: Rng, registry: LogRegistry) -> None:
         self._fs = fs
@@ -221,6 +222,7 @@ class LogRenamer:
         self._rng = rng
         self._registry = registry
         self.deleted_logs = LogDeletionQueue(fs, registry)
+        self.retained_logs = RetainedLogs(fs)
 
     def unique_dir_name(self, tp: TopicPartition, suffix: str) -> str:
         """Return a unique partition directory name with the given suffix."""
@@ -242,24 +244,39 @@ class LogRenamer:
         log.on_directory_renamed(target)
 
     def delete(self, log: PartitionLog, log_dir: LogDir, delay_ms: int) -> None:
-        """Close a log, rename it to `-delete` and schedule its deletion. May raise StorageFailure."""
+        """Close a log, rename it to `-delete`, and retain it or schedule its deletion. May raise StorageFailure."""
+        retained_id, size_bytes = self._find_retained_id(log), log.size_bytes
         log.close_without_flush()
         if log_dir.is_online:
-            target = os.path.join(log_dir.path, self.unique_dir_name(log.tp, DELETE_DIR_SUFFIX))
-            self._rename(log, log_dir, target, partial(self._rename_for_deletion, log_dir, log.path, target))
+            target = kept = os.path.join(log_dir.path, self.unique_dir_name(log.tp, DELETE_DIR_SUFFIX))
+            if retained_id is not None:
+                kept = os.path.join(log_dir.path, suffixed_dir_name(log.tp, retained_id.hex(), DELETE_DIR_SUFFIX))
+            self._rename(log, log_dir, kept, partial(self._rename_for_deletion, log_dir, log.path, target, kept))
             self.deleted_logs.schedule_directory_fsync(log_dir)
-            self.schedule_deletion(log, log_dir, delay_ms)
+            if retained_id is None:
+                self.schedule_deletion(log, log_dir, delay_ms)
+            else:
+                self.retained_logs.add(retained_id, log.tp.partition, RetainedLog(log_dir, kept, size_bytes))
 
-    def _rename_for_deletion(self, log_dir: LogDir, path: str, target: str) -> None:
-        """Rename a partition directory. If that finds no space, postpone the rename and free the log's space."""
+    def _find_retained_id(self, log: PartitionLog) -> bytes | None:
+        """Return the topic ID of a log that must be retained. A future log is only a partial copy."""
+        is_retained = log.topic_id in self.retained_logs.topic_ids and not log.path.endswith(FUTURE_DIR_SUFFIX)
+        return log.topic_id if is_retained else None
+
+    def _rename_for_deletion(self, log_dir: LogDir, path: str, target: str, kept: str = "") -> None:
+        """Rename a partition directory. If that finds no space, postpone the rename and free the log's space.
+
+        Args:
+            kept: Replaces `target`, unless the files are removed. A retained log must be complete.
+        """
         queue = log_dir.disk.queue
         if queue is not None and queue.is_on_loop:
-            queue.run(partial(self._rename_for_deletion, log_dir, path, target), path)
+            queue.run(partial(self._rename_for_deletion, log_dir, path, target, kept), path)
             return
         if queue is not None:
             queue.cancel_creation(path)
         try:
-            self._fs.rename(path, target)
+            self._fs.rename(path, kept or target)
         except DiskFull:
             # A future log keeps its files, because a move would resume from a partly removed copy after a crash.
             # Any other log keeps its topic ID, so that startup does not apply its checkpoint entries to a new topic.
@@ -287,8 +304,15 @@ class LogRenamer:
         """Close a log and rename it to `-stray`, later if the disk is full. A failure is logged instead of raised.
 
         If a crash has interrupted the deletion of the log's topic, the log is deleted instead. After a clean shutdown,
-        an operator may have put it back, so it is kept.
+        an operator may have put it back, so it is kept. The log of a retained topic is retained in either case.
         """
+        if self._find_retained_id(log) is not None:
+            try:
+                seal(log)
+                log.flush()
+                return self.delete(log, log_dir, 0)
+            except StorageError as failure:
+                logger.error("cannot retain the log of a deleted topic partition=%s reason=%s", log.tp, failure)
         log.close_without_flush()  # The log will not be served again, so it needs no flush.
         self.mark_unloaded_log_stray(log.tp, log.path, log_dir, log.topic_id)
 

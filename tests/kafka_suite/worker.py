@@ -57,7 +57,11 @@ class _Broker(BrokerProcess):
     should_fork = True
 
     def default_properties(self) -> dict[str, str]:
-        return {"odradek.http.listener": f"{self.host}:{self.http_port}", "odradek.http.metrics.access": "open"}
+        return {
+            "odradek.http.listener": f"{self.host}:{self.http_port}",
+            "odradek.http.metrics.access": "open",
+            "odradek.deleted.topic.retention.ms": "0",
+        }
 
 
 @dataclass

@@ -64,5 +64,6 @@ FOCUSES = {
     "share-groups": Focus((0, 0, 0, 2), OUTAGES, ("share",)),
     "expiry": Focus((0, 0, 0, 1), CRASHES, ("retention", "retention", "compaction", "scheduled")),
     "metadata": Focus((0,), CRASHES, ("administration",)),
+    "undeletion": Focus((0, 0, 2), (*CRASHES, "failover"), ("undeletion",)),
     "journal": Focus((0,), (*CRASHES, "power-failure-during-sync", "full-disk", "slow-disk"), ("journal",)),
 }

@@ -120,6 +120,7 @@ class TopicsApi:
                 access=await self._get_deletion_access(topics_to_delete, context),
                 charge_quota=_create_quota_callback(context, FIRST_DELETE_VERSION_WITH_STRICT_QUOTA),
                 principal=context.principal,
+                host=context.client_host,
             )
         except MetadataError as exc:
             code, message = _to_code_and_message(exc, context)

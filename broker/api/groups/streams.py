@@ -25,6 +25,7 @@ from functools import partial
 from itertools import accumulate, chain
 from operator import attrgetter
 
+from odradek.broker.api.audit import OnCreated
 from odradek.broker.api.groups.consumer import may_describe_topics
 from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound, StreamsInvalidTopology
 from odradek.broker.coordinator.group.consumer.member import EMPTY_ASSIGNMENT, ConsumerGroupMember, MemberAssignment
@@ -74,8 +75,15 @@ MAX_LISTED_ERRORS = 3
 class StreamsGroupApi:
     """Handles the streams group APIs."""
 
-    def __init__(self, coordinator: GroupCoordinator, config: GroupCoordinatorConfig, controller: Controller) -> None:
+    def __init__(
+        self,
+        coordinator: GroupCoordinator,
+        config: GroupCoordinatorConfig,
+        controller: Controller,
+        on_created: OnCreated,
+    ) -> None:
         self._coordinator = coordinator
+        self._on_created = on_created
         self._is_protocol_enabled = "streams" in config.rebalance_protocols
         self._controller = controller
 
@@ -155,6 +163,7 @@ class StreamsGroupApi:
             )
         except MetadataError as exc:
             return f"Creation failed: {exc}"
+        self._on_created(results, context)
         failed = [each for each in results if each.error is not None and not isinstance(each.error, TopicAlreadyExists)]
         if not failed:
             return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from odradek.broker.api.audit import OnCreated, ignore_creation
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.network.route import RequestContext
@@ -17,8 +18,14 @@ if TYPE_CHECKING:
 class StreamsGroupRoutes:
     """Routes each API to the method of `StreamsGroupApi` that has its name. Takes the arguments of that class."""
 
-    def __init__(self, coordinator: GroupCoordinator, config: GroupCoordinatorConfig, controller: Controller) -> None:
-        self._arguments = coordinator, config, controller
+    def __init__(
+        self,
+        coordinator: GroupCoordinator,
+        config: GroupCoordinatorConfig,
+        controller: Controller,
+        on_created: OnCreated = ignore_creation,
+    ) -> None:
+        self._arguments = coordinator, config, controller, on_created
 
     def handle_streams_group(self, request: Any, context: RequestContext) -> Any:
         """Handle any of the streams group APIs."""

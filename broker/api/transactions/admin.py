@@ -18,7 +18,6 @@ See KIP-664, KIP-994, KIP-1152 and Kafka's KafkaApis, ReplicaManager.activeProdu
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from itertools import chain, repeat
@@ -71,8 +70,6 @@ from odradek.protocol.messages.write_txn_markers import (
 from odradek.storage.producers.state import ProducerStateEntry
 from odradek.storage.segment.names import is_valid_topic_name
 from odradek.storage.types import TopicPartition
-
-logger = logging.getLogger(__name__)
 
 WriteMarker = Callable[[WritableTxnMarker, TopicPartition, int], Coroutine[Any, Any, ErrorCode]]
 """Writes a marker to a partition, which must be in the given leader epoch unless that is -1."""
@@ -257,12 +254,6 @@ class PartitionTransactionsApi:
             await self._marker_appender.write_marker(tp, transaction_marker)
         except Exception as failure:
             return to_error_code(failure, context)
-        if is_manual:
-            logger.info(
-                "transaction ended manually partition=%s producer_id=%d producer_epoch=%d result=%s client=%s",
-                tp, marker.producer_id, marker.producer_epoch, "commit" if marker.transaction_result else "abort",
-                context.client_host,
-            )  # fmt: skip
         return ErrorCode.NONE
 
 

@@ -209,7 +209,8 @@ class LogCleaner:
             self._abort_obsolete_passes()
             self.failure_tracker.prune(self._logs.logs.values())
             self._scan_requested.set()
-        if delta.deleted_topics and not self.is_closing:
+        has_undeleted = any(topic.topic_id in image.retained_topics for topic in delta.created_topics)
+        if (delta.deleted_topics or has_undeleted) and not self.is_closing:
             self._tasks.spawn("checkpoint", self.write_checkpoints())
 
     def _abort_obsolete_passes(self) -> None:

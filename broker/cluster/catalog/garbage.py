@@ -32,8 +32,15 @@ COLLECTIONS_PER_SWEEP: Final = 60
 """A sweep lists all WAL objects and packs."""
 
 
+async def mark_garbage(context: ClusterContext) -> None:
+    """Delete the rows of erased topics, and mark the objects that have no reference."""
+    image = context.image()
+    await context.database.delete_removed_topics({**image.topics_by_id, **image.retained_topics}, image.end_offset)
+    await context.database.mark_garbage()
+
+
 class GarbageCollector:
-    """Deletes the rows of deleted topics, unneeded WALs, unreferenced objects and orphans.
+    """Deletes the rows of erased topics, unneeded WALs, unreferenced objects and orphans.
 
     Args:
         clock: Is compared with the modification times of objects.
@@ -73,9 +80,8 @@ class GarbageCollector:
 
     async def collect(self) -> None:
         """Delete all garbage, or raise RemoteStorageError."""
-        database, store, image = self._context.database, self._context.store, self._context.image()
-        await database.delete_removed_topics(image.topics_by_id, image.end_offset)
-        await database.mark_garbage()
+        database, store = self._context.database, self._context.store
+        await mark_garbage(self._context)
         await delete_expired_snapshots(self._context, self._clock.now_ms())
         while keys := await database.list_garbage(self._context.config.object_deletion_delay_ms, MAX_KEYS_PER_STEP):
             await record_deletion(self._context)

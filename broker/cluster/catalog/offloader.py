@@ -310,8 +310,8 @@ class Offloader:
         return is_complete
 
     def _is_owned(self, owned: OwnedPartition) -> bool:
-        """Return False if a partition was released or deleted. Either way, it no longer needs its WAL entries."""
-        return self._context.owned.get(owned.id) is owned and owned.id.topic_id in self._context.image().topics_by_id
+        """Return False if a partition was released or erased. Either way, it no longer needs its WAL entries."""
+        return self._context.owned.get(owned.id) is owned and self._context.image().has_data(owned.id.topic_id)
 
 
 def _has_changed(owned: OwnedPartition) -> bool:

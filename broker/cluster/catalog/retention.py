@@ -7,8 +7,10 @@ run one at a time, each caller applies its result without yielding, and a replac
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final
 
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
@@ -53,6 +55,20 @@ class TotalRetention:
                     await self._commit({owned: offsets[owned] for owned in group})
                 except PreconditionFailed:
                     return  # a partition has just been released; the next check finds the others again
+
+    async def expire(self, owned: OwnedPartition) -> None:
+        """Apply retention to a partition that is not served yet. If the caller is cancelled, the commit continues."""
+        log = owned.partition.log
+
+        async def commit(offset: int) -> None:
+            with suppress(PreconditionFailed):  # it has been released
+                await self._commit({owned: offset})
+
+        offset = log.log_start_offset
+        while self._context.writer.clock_error is None and offset < (
+            offset := log.remote_retention_start_offset(self._clock.now_ms())
+        ):
+            await asyncio.wait([self._context.tasks.spawn("retention", commit(offset))])
 
     async def _commit(self, offsets: Mapping[OwnedPartition, int]) -> None:
         await self._context.database.advance_log_starts({owned.id: offset for owned, offset in offsets.items()})

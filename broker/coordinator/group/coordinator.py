@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from operator import methodcaller
 from typing import TYPE_CHECKING, ClassVar, Final, Protocol, TypeVar
@@ -57,6 +57,7 @@ from odradek.broker.partition.errors import NotLeader, PartitionError
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import NO_SEQUENCE, TransactionalProducer, VerificationResults
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.lifecycle import noop
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.state_budget import StateKind, StateSource
@@ -117,6 +118,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         limits: Memory limits. None disables them.
         max_batch_bytes: Size limit of a record batch written to `__consumer_offsets`.
         shards_move: Whether shards move between brokers, and so may miss the deletion of a topic.
+        refresh_metadata: Catches up with the changes that other brokers have made.
     """
 
     NAME: ClassVar[str] = "group-coordinator"
@@ -145,7 +147,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         limits: ResourceLimits | None = None,
         max_batch_bytes: int = 1_000_000,
         shards_move: bool = False,
+        refresh_metadata: Callable[[], Awaitable[None]] = noop,
     ) -> None:
+        self._refresh_metadata = refresh_metadata
         # Set before the base class is initialized, because shards depend on them.
         self._shards_move = shards_move
         self._expiry_now_ms = expiry_now_ms or now_ms
@@ -184,10 +188,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     # -- lifecycle --------------------------------------------------------------------------------------------------
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Apply a metadata change: update shards and delete the offsets of deleted topics."""
+        """Apply a metadata change: update shards, and delete or move the offsets of deleted and undeleted topics."""
         super().on_metadata_update(delta, image)
-        if delta.deleted_topics:
-            self.on_topics_deleted({topic.name: topic.topic_id for topic in delta.deleted_topics})
+        deleted_ids = {topic.name: topic.topic_id for topic in delta.deleted_topics}
+        if erased_ids := image.find_erased_ids(delta):
+            self.on_topics_deleted({name: each for name, each in deleted_ids.items() if each in erased_ids}, erased_ids)
+        if any(topic.topic_id in image.retained_topics for topic in (*delta.deleted_topics, *delta.created_topics)):
+            for partition in self.led_partitions():
+                self._move_retained_offsets(partition, deleted_ids)
         if delta.created_topics or delta.changed_acl_ids or self._context.regex_refresh_offset < 0:
             self._context.regex_refresh_offset = image.end_offset - 1
         self._notify_topic_changes(delta)
@@ -244,8 +252,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
         Like Kafka, a single node keeps the offsets of missing topics. Its metadata log may have been rolled back.
         """
+        if self._image().retained_topics or shard.retained_offsets.by_group:
+            self._move_retained_offsets(partition, {})
         if self._shards_move:
-            self._remove_share_topics(partition, lambda topic_id: topic_id not in self._image().topics_by_id)
+            self._remove_share_topics(partition, lambda topic_id: not self._image().has_data(topic_id))
             self._submit_with_retries(partition, lambda current: current.delete_orphaned_offsets(self._image()))
 
     def list_state_sources(self) -> list[StateSource]:
@@ -609,8 +619,17 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             NotLeader: The partition has no active shard on this broker.
         """
-        write_marker = partial(self._runtime.schedule, partition, _create_empty_result, transaction=marker)
+        command = partial(self._prepare_marker, partition, marker.producer_id)
+        write_marker = partial(self._runtime.schedule, partition, command, transaction=marker)
         return catch(CoordinatorError, write_marker, _raise_not_leader)
+
+    def _prepare_marker(
+        self, partition: int, producer_id: int, shard: GroupCoordinatorShard
+    ) -> CoordinatorResult[None]:
+        image = self._image()
+        if image.retained_topics and shard.retained_offsets.awaits_transaction(producer_id, image):
+            self._timers.create_timer(self._move_retained_offsets, partition, {}).start(0)  # queued behind the marker
+        return CoordinatorResult(None)
 
     def fetch_offsets(
         self,
@@ -636,14 +655,18 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         if self.is_internal_topic_missing:
             return OffsetMetadataManager()
         partition = self.partition_for(group_id)
-        if not require_stable:
+        has_retained = group_id in self._runtime.get_shard(partition).retained_offsets.by_group
+        if not require_stable and not has_retained:
             return self._runtime.get_shard(partition).get_offsets(group_id, member_id, member_epoch)
-        return self._runtime.schedule(
+        read = partial(
+            self._runtime.schedule,
             partition,
             lambda shard: CoordinatorResult(shard.get_offsets(group_id, member_id, member_epoch)),
             tenant=principal,
             request=request,
         )
+        # The consumer may know of an undeletion before this broker does, and would reset its position.
+        return then(self._refresh_metadata(), lambda _: read()) if has_retained else read()
 
     async def delete_offsets(
         self, group_id: str, partitions: Sequence[tuple[str, int]], principal: str = ANONYMOUS_PRINCIPAL
@@ -670,12 +693,34 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             self._limits.state.invalidate()
         return codes
 
-    def on_topics_deleted(self, topic_ids: dict[str, bytes]) -> None:
-        """Delete the offsets of deleted topics in every group, given their ids by name."""
-        deleted_ids = set(topic_ids.values())
+    def on_topics_deleted(self, topic_ids: dict[str, bytes], erased_ids: Collection[bytes] = ()) -> None:
+        """Delete the offsets of topics in every group.
+
+        Args:
+            topic_ids: By name, the topics that were deleted without being retained.
+            erased_ids: Includes the retained topics that were erased.
+        """
+        deleted_ids = {*topic_ids.values(), *erased_ids}
         for partition in sorted(self._runtime.partitions()):
-            self._submit_with_retries(partition, lambda shard: shard.delete_topic_offsets(topic_ids))
+            if topic_ids:
+                self._submit_with_retries(partition, lambda shard: shard.delete_topic_offsets(topic_ids))
+            if len(deleted_ids) > len(topic_ids):
+                self._submit_with_retries(partition, methodcaller("restore_offsets"))
             self._remove_share_topics(partition, deleted_ids.__contains__)
+
+    def _move_retained_offsets(self, partition: int, deleted_ids: dict[str, bytes]) -> None:
+        self._submit_with_retries(partition, lambda shard: self._retain_and_restore(partition, shard, deleted_ids))
+
+    def _retain_and_restore(
+        self, partition: int, shard: GroupCoordinatorShard, deleted_ids: dict[str, bytes]
+    ) -> CoordinatorResult[None]:
+        """Restoring follows, because an undeletion under another name may precede the move."""
+        result = shard.retain_offsets(deleted_ids)
+        if not result.records:
+            return shard.restore_offsets()
+        restore = self._timers.create_timer(self._submit_with_retries, partition, methodcaller("restore_offsets"))
+        result.on_written = lambda _: restore.start(0)
+        return result
 
     def _remove_share_topics(self, partition: int, is_deleted: Callable[[bytes], bool]) -> None:
         self._submit_with_retries(partition, lambda shard: shard.remove_deleted_share_topics(is_deleted))
@@ -799,10 +844,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
                 except CoordinatorError as error:
                     codes[group_id] = error.error_code
         return codes
-
-
-def _create_empty_result(shard: GroupCoordinatorShard) -> CoordinatorResult[None]:
-    return CoordinatorResult(None)
 
 
 def _raise_not_leader(error: CoordinatorError) -> None:

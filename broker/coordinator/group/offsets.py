@@ -74,6 +74,10 @@ class OffsetMetadataManager:
         """Return whether the partition has a pending transactional commit."""
         return key in self._pending_counts
 
+    def get_pending(self, producer_id: int) -> Mapping[OffsetKey, CommittedOffset]:
+        """Return the offsets in a producer's open transaction."""
+        return self._pending_by_producer.get(producer_id) or {}
+
     def get(self, group_id: str, topic: str, partition: int, topic_id: bytes = ZERO_UUID) -> CommittedOffset | None:
         """Return a committed offset, or None if there is none or it belongs to another topic with the same name."""
         partitions = self._offsets_by_group.get(group_id, _EMPTY_TOPICS).get(topic)
@@ -163,6 +167,8 @@ class OffsetMetadataManager:
                 for partition, committed in partitions.copy().items():
                     if topic is not None and _filter_by_topic_id(committed, topic.topic_id) is not None:
                         continue
+                    if committed.topic_id in image.retained_topics:
+                        continue  # `RetainedOffsets` moves it
                     key = OffsetKey(group_id, name, partition)
                     if topic is not None and self.is_pending(key):
                         continue  # a tombstone would also delete that commit, which may belong to the recreated topic

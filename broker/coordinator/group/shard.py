@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 from odradek.broker.coordinator.errors import (
     ApiError,
     CoordinatorError,
+    CoordinatorLoadInProgress,
     GroupIdNotFound,
     NonEmptyGroup,
 )
@@ -64,6 +65,7 @@ from odradek.broker.coordinator.group.records import (
     parse_offset_value,
     parse_type_or_version,
 )
+from odradek.broker.coordinator.group.retained_offsets import RETAINED_OFFSET_TYPE, RetainedOffsets
 from odradek.broker.coordinator.runtime.budget import admit_state, group_bytes
 from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorRecord,
@@ -164,6 +166,7 @@ class GroupCoordinatorShard:
         self._last_consumer_tombstone = (-1, b"")  # the offset, and the key without its type
         self._downgraded_group_ids: set[str] = set()  # groups whose latest replayed record is a downgrade
         self.offsets = OffsetMetadataManager()
+        self.retained_offsets = RetainedOffsets(self.offsets)
         self._budget = context.limits.state
         self._image = context.image
         self._stats = context.stats
@@ -266,6 +269,7 @@ class GroupCoordinatorShard:
     def measure_offsets(self) -> Iterator[tuple[str, int]]:
         """Like `measure_groups`, for the offsets and the lists of share-partitions."""
         yield from self.offsets.measure_committed()
+        yield from self.retained_offsets.measure()
         for group in list(self.share_groups.values()):
             yield group.group_id, group.state_partitions.size_bytes
 
@@ -326,6 +330,8 @@ class GroupCoordinatorShard:
             self.streams_manager.replayer.apply(record)
         elif record_type in SHARE_GROUP_RECORD_TYPES:
             self.share_manager.replay(record)
+        elif record_type == RETAINED_OFFSET_TYPE:
+            self.retained_offsets.replay(record, offset)
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Apply a transaction's marker."""
@@ -361,6 +367,7 @@ class GroupCoordinatorShard:
         self.share_groups.clear()
         self.streams_groups.clear()
         self.offsets = OffsetMetadataManager()
+        self.retained_offsets = RetainedOffsets(self.offsets)
 
     def _maybe_create_simple_group(self, group_id: str) -> None:
         """Keep the offsets of a deleted consumer or streams group, if any, in a classic group without members."""
@@ -531,6 +538,8 @@ class GroupCoordinatorShard:
         """Validate the sender of an OffsetFetch request, and return the offsets of this shard."""
         if (group := self.find_modern_group(group_id)) is not None:
             group.validate_offset_fetch(member_id=member_id, epoch=member_epoch)
+        if self.retained_offsets.by_group and self.retained_offsets.awaits_restore(group_id, self._image()):
+            raise CoordinatorLoadInProgress
         return self.offsets
 
     def delete_offsets(
@@ -566,6 +575,14 @@ class GroupCoordinatorShard:
     def delete_orphaned_offsets(self, image: MetadataImage) -> CoordinatorResult[None]:
         """Delete the offsets of topics that were deleted before this shard was loaded."""
         return bulk_result(None, self._count_deletions(self.offsets.tombstones_for_missing_topics(image)))
+
+    def retain_offsets(self, deleted_ids: dict[str, bytes]) -> CoordinatorResult[None]:
+        """Move the offsets of retained topics aside. See `RetainedOffsets.retain`."""
+        return bulk_result(None, self.retained_offsets.retain(self._image(), deleted_ids))
+
+    def restore_offsets(self) -> CoordinatorResult[None]:
+        """Move the offsets of undeleted topics back, and delete those of erased topics."""
+        return bulk_result(None, self.retained_offsets.restore(self._image()))
 
     def _count_deletions(self, tombstones: Iterator[CoordinatorRecord]) -> Iterator[CoordinatorRecord]:
         for tombstone in tombstones:
@@ -627,6 +644,7 @@ class GroupCoordinatorShard:
         for group_id, group in groups.items():
             self._stats.rebalance_log.remove(group_id)
             yield from self._count_deletions(self.offsets.tombstones_for_group(group_id))
+            yield from self.retained_offsets.tombstones_for_group(group_id)
             yield from self._group_metadata_tombstones(group)
 
     def has_replaceable_group(self, group_id: str) -> bool:

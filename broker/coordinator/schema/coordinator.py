@@ -6,7 +6,7 @@ everything that the check has read is unchanged, and is otherwise checked again.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from hashlib import sha256
 from typing import Any, NamedTuple
@@ -14,19 +14,24 @@ from typing import Any, NamedTuple
 from odradek.broker.coordinator.schema.metadata import METADATA_CONFIGS, VERSION_PROPERTY, Metadata, read_metadata
 from odradek.broker.coordinator.schema.state import IMPORT, LATEST, READWRITE, RegistryState
 from odradek.broker.coordinator.schema.store import Change, SchemaStore
+from odradek.broker.metadata.publishers import diff_mappings
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.schemas import operations
 from odradek.broker.schemas.errors import RegistryError
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
 from odradek.broker.schemas.formats.model import AVRO, PROTOBUF, InvalidSchema, SchemaSource
 from odradek.broker.schemas.interfaces import SchemaProcessor
+from odradek.broker.security.audit import Change as AuditedChange
+from odradek.config.definition import HIDDEN
 from odradek.protocol.stored.schema_registry import (
     CONFIG,
     MAX_ID,
     MAX_ID_KEY,
     MAX_VERSION,
     MODE,
+    SCHEMA,
     RecordKey,
+    RecordValue,
     SchemaDefinition,
     SchemaVersion,
     compute_guid,
@@ -76,11 +81,17 @@ class SchemaCoordinator:
 
     Args:
         check_no_other_registry: Raises RegistryError if another registry may write to the topic at any time.
+        audit: Records a change.
     """
 
     def __init__(
-        self, store: SchemaStore, processor: SchemaProcessor, check_no_other_registry: Callable[[], Awaitable[None]]
+        self,
+        store: SchemaStore,
+        processor: SchemaProcessor,
+        check_no_other_registry: Callable[[], Awaitable[None]],
+        audit: Callable[[AuditedChange], None],
     ) -> None:
+        self._audit = audit
         self._store = store
         self._processor = processor
         self._check_no_other_registry = check_no_other_registry
@@ -125,7 +136,7 @@ class SchemaCoordinator:
                     ]
                     tombstones = [(each.key, None) for each in replaced if each.key not in state.referrers]
                     self._store.admit(added.key, added, candidate.tenant)
-                    await self._store.write([(added.key, added), *tombstones])
+                    await self._write(state, [(added.key, added), *tombstones])
                     return added
 
     async def look_up(self, state: RegistryState, candidate: Candidate, *, deleted: bool) -> SchemaVersion:
@@ -273,14 +284,16 @@ class SchemaCoordinator:
             changes.append((each.key, None if permanent else each._replace(is_deleted=True)))
         if not permanent and len(versions) == len(state.list_versions(subject)):
             changes += [(key, None) for kind in (CONFIG, MODE) if (key := RecordKey(kind, subject)) in state.settings]
-        await self._store.write(changes)
+        await self._write(state, changes)
 
     async def update_config(self, subject: str | None, values: dict[str, Any] | None, tenant: str) -> None:
         """Merge values into the config of a subject or the global one. None deletes the config."""
         async with self._lock(tenant) as state:
             _check_is_writable(state, subject)
             key = RecordKey(CONFIG, subject)
-            await self._write_setting(key, None if values is None else state.settings.get(key, {}) | values, tenant)
+            await self._write_setting(
+                state, key, None if values is None else state.settings.get(key, {}) | values, tenant
+            )
 
     async def set_mode(self, subject: str | None, mode: str | None, tenant: str, *, force: bool = False) -> None:
         """Set the mode of a subject or the global one. None deletes it. `force` allows IMPORT despite schemas."""
@@ -290,11 +303,35 @@ class SchemaCoordinator:
                     if state.list_versions(name):
                         message = "Cannot import, because schemas exist. Add force=true to import in addition to them."
                         raise RegistryError(Code.OPERATION_NOT_PERMITTED, message)
-            await self._write_setting(RecordKey(MODE, subject), None if mode is None else {"mode": mode}, tenant)
+            await self._write_setting(state, RecordKey(MODE, subject), None if mode is None else {"mode": mode}, tenant)
 
-    async def _write_setting(self, key: RecordKey, values: dict[str, Any] | None, tenant: str) -> None:
+    async def _write_setting(
+        self, state: RegistryState, key: RecordKey, values: dict[str, Any] | None, tenant: str
+    ) -> None:
         self._store.admit(key, values, tenant)
-        await self._store.write([(key, values)])
+        await self._write(state, [(key, values)])
+
+    async def _write(self, state: RegistryState, changes: Sequence[Change]) -> None:
+        audited = [each async for change in sliced(changes) for each in _describe_change(state, *change)]
+        is_confirmed = False
+        try:
+            await self._store.write(changes)
+            is_confirmed = True
+        finally:
+            for each in audited:
+                self._audit(each._replace(is_confirmed=is_confirmed))
+
+
+def _describe_change(state: RegistryState, key: RecordKey, value: RecordValue) -> Iterator[AuditedChange]:
+    """Describe a change before it is applied. Only plain settings are shown, because rules can hold secrets."""
+    if key.key_type == SCHEMA:
+        version = value if isinstance(value, SchemaVersion) else state.subjects[key.subject or ""][key.version]
+        action = "deleted permanently" if value is None else "deleted" if version.is_deleted else "registered"
+        yield AuditedChange(f"schema {action}", {"subject": key.subject, "version": key.version, "id": version.id})
+    elif key != MAX_ID_KEY:
+        for name, *values in diff_mappings(state.settings.get(key, {}), value if isinstance(value, dict) else {}):
+            old, new = (HIDDEN if isinstance(each, dict | list) else each for each in values)
+            yield AuditedChange("schema setting changed", {"subject": key.subject, "key": name, "old": old, "new": new})
 
 
 _NOT_SOFT_DELETED = "{} must be soft-deleted before it is deleted permanently."

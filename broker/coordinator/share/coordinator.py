@@ -164,10 +164,10 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         return topic is not None and 0 <= key.partition < len(topic.partitions)
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Load and unload shards, and delete the state of deleted topics."""
+        """Load and unload shards, and delete the state of the topics that can no longer be undeleted."""
         super().on_metadata_update(delta, image)
-        if delta.deleted_topics and self._partition_count:
-            self._tasks.spawn("share-cleanup", self._delete_topics({topic.topic_id for topic in delta.deleted_topics}))
+        if self._partition_count and (erased_ids := image.find_erased_ids(delta)):
+            self._tasks.spawn("share-cleanup", self._delete_topics(erased_ids))
 
     async def _delete_topics(self, topic_ids: set[bytes]) -> None:
         async for partition in sliced(sorted(self._runtime.partitions())):
@@ -186,7 +186,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         # acted on. A single node keeps the state of missing topics, because its metadata log may have been rolled back.
         if self._shards_move:
             self._submit_with_retries(
-                partition, methodcaller("delete_topics", lambda topic_id: topic_id not in self._image().topics_by_id)
+                partition, methodcaller("delete_topics", lambda topic_id: not self._image().has_data(topic_id))
             )
 
     def _find_log(self, key: SharePartitionKey) -> PartitionLog | None:

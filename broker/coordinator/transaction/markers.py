@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
+from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import AppendedMarker
 from odradek.broker.runtime.backoff import Backoff
@@ -35,6 +36,9 @@ LOG_INTERVAL_MS = 5_000
 
 MarkerAppender = Callable[[TopicPartition, TransactionMarker], MaybeAwaitable[AppendedMarker | None]]
 """Has the leader of a partition append a marker. See `LocalMarkerAppender.append_marker`."""
+
+OutcomeRecorder = Callable[[TransactionMetadata, TransactionMarker], MaybeAwaitable[None]]
+"""Stores a marker for the deleted topics that can be undeleted, or raises MetadataError."""
 
 
 class ExponentialBackoff:
@@ -82,8 +86,10 @@ class TransactionMarkerSender:
         write: MarkerAppender,
         exists: Callable[[TopicPartition], bool],
         time_source: TimeSource,
+        record_outcome: OutcomeRecorder = lambda transaction, marker: None,
     ) -> None:
         self._append_marker = write
+        self._record_outcome = record_outcome
         self._partition_exists = exists
         self._time_source = time_source
         self._backoffs: dict[ExponentialBackoff, None] = {}
@@ -139,7 +145,16 @@ class TransactionMarkerSender:
                     retried.append(tp)
         if retried:
             await gather_inline(map(partial(self._retry, completion), retried), max_suspended=len(retried))
-        return not is_cancelled()
+        # 3. This is last, so that it covers the partitions that were skipped because their topic was deleted meanwhile.
+        backoff = None
+        while not is_cancelled():
+            try:
+                await resolve(self._record_outcome(transaction, marker))
+                return True
+            except MetadataError:
+                backoff = backoff or ExponentialBackoff(self._time_source)
+                await backoff.wait()
+        return False
 
     def _append_or_retry(self, completion: _Completion, tp: TopicPartition) -> MaybeAwaitable[AppendedMarker | None]:
         return catch(Exception, partial(self._append, completion, tp), partial(self._on_append_failed, completion, tp))

@@ -28,6 +28,7 @@ from odradek.broker.metadata.controller.result import (
     charge_mutations,
     unlimited_quota,
 )
+from odradek.broker.metadata.controller.retention import RetentionPlanner, select_unchanged
 from odradek.broker.metadata.controller.topics import (
     CreateTopicResult,
     DeleteTopicResult,
@@ -38,6 +39,7 @@ from odradek.broker.metadata.controller.topics import (
     internal_topic,
     plan_create_topics,
     plan_delete_topics,
+    plan_undelete_topic,
 )
 from odradek.broker.metadata.controller.usage import UNLIMITED_BUDGET, CreateBudget, MetadataUsage
 from odradek.broker.metadata.errors import (
@@ -46,6 +48,7 @@ from odradek.broker.metadata.errors import (
     ThrottlingQuotaExceeded,
     TopicAlreadyExists,
     TopicDeletionDisabled,
+    TopicIdNotFound,
 )
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.log import Voter
@@ -232,14 +235,16 @@ class Controller(ABC):
         access: DeletionAccess | None = None,
         charge_quota: ChargeMutationQuota = unlimited_quota,
         principal: str = "",
+        host: str = "",
     ) -> list[DeleteTopicResult]:
-        """Delete topics.
+        """Delete topics, and retain those that can be undeleted.
 
         Args:
             topics: The topics, each identified by name or id.
             access: The client's access to those topics, or None if it may delete every topic.
             charge_quota: Charges the deleted partitions to the client's mutation quota.
             principal: The client's principal, unless the broker itself needs the change.
+            host: The client's address.
 
         Returns:
             One result per distinct entry.
@@ -257,15 +262,44 @@ class Controller(ABC):
             topic = self.image.topics_by_name.get(name or "") or self.image.topics_by_id.get(topic_id)
             if topic is not None and (access is None or topic.name in access.deletable):
                 size += len(topic.partitions)
+
+        def plan_deletion(
+            image: MetadataImage, policy: TopicControlContext, charge: ChargeMutationQuota
+        ) -> ControllerResult[list[DeleteTopicResult]]:
+            retain = partial(
+                RetentionPlanner(image, policy.resolver(image)).retain,
+                principal=principal,
+                host=host,
+                now_ms=self._clock.now_ms(),
+                find_log_start=policy.find_log_start,
+            )
+            return plan_delete_topics(image, topics, charge, access, self._protected_topics, retain)
+
         with charge_mutations(charge_quota) as plan_within_quota:
             return await self._execute_in_turn(
                 principal,
-                lambda image, _: plan_within_quota(
-                    lambda charge: plan_delete_topics(image, topics, charge, access, self._protected_topics)
-                ),
+                lambda image, policy: plan_within_quota(partial(plan_deletion, image, policy)),
                 validate_only=False,
                 size=size,
             )
+
+    async def undelete_topic(self, topic_id: bytes, name: str, *, seen: MetadataImage, principal: str) -> None:
+        """Create a retained topic again, under a `name` that is free.
+
+        Args:
+            seen: The image in which the caller has found the topic's data complete.
+
+        Raises:
+            MetadataError: The topic has changed since then, or the name or the budget does not allow it.
+        """
+
+        def plan(image: MetadataImage, policy: TopicControlContext, budget: CreateBudget) -> ControllerResult[None]:
+            if not select_unchanged(image, seen, [topic_id]):
+                raise TopicIdNotFound("The topic has been erased or undeleted in the meantime.")
+            return plan_undelete_topic(image, image.retained_topics[topic_id], name, policy, budget())
+
+        size = seen.retained_topics[topic_id].partition_count
+        await self.execute_growth(principal, plan, validate_only=False, size=size)
 
     async def create_partitions(
         self,

@@ -1,4 +1,4 @@
-"""Validates CreateTopics and DeleteTopics requests and generates their metadata records.
+"""Validates requests to create, delete and undelete topics, and generates their metadata records.
 
 A topic that fails several checks gets the error of the first one, so CreateTopics checks in Kafka's order: duplicate
 names, name syntax, existence, configs, the manual assignment or the partition and replica counts, and finally replica
@@ -26,6 +26,7 @@ from odradek.broker.metadata.controller.result import (
     ControllerResult,
     unlimited_quota,
 )
+from odradek.broker.metadata.controller.retention import FindLogStart
 from odradek.broker.metadata.controller.usage import TOPIC_BYTES, UNLIMITED_BUDGET, MetadataBudget, measure_configs
 from odradek.broker.metadata.errors import (
     InvalidPartitions,
@@ -42,6 +43,7 @@ from odradek.broker.metadata.errors import (
     UnknownTopicOrPartition,
 )
 from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataImage, PartitionImage, TopicImage
+from odradek.broker.metadata.retained_topics import RetainedTopic
 from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import (
     CLUSTER_METADATA,
@@ -135,6 +137,7 @@ class TopicControlContext(NamedTuple):
     transaction_config: TransactionConfig = TransactionConfig()
     replicas: ReplicaPolicy = LOCAL_REPLICAS
     share_config: ShareCoordinatorConfig = ShareCoordinatorConfig()
+    find_log_start: FindLogStart = lambda tp, topic_id: None
 
     def cordoned_brokers(self, image: MetadataImage) -> frozenset[int]:
         """Return the brokers that cannot receive new replicas."""
@@ -215,11 +218,12 @@ def plan_delete_topics(
     charge_quota: ChargeMutationQuota = unlimited_quota,
     access: DeletionAccess | None = None,
     protected: Container[str] = (),
+    retain: Callable[[TopicImage], Iterable[object]] = lambda topic: (),
 ) -> ControllerResult[list[DeleteTopicResult]]:
     """Validate a DeleteTopics request, and return its records and one result per distinct entry.
 
     `access` is None if the client may delete every topic. Otherwise the results do not reveal whether a name that the
-    client may not describe exists, or which id it has.
+    client may not describe exists, or which id it has. `retain` returns the records that allow an undeletion.
     """
     name_counts = Counter(topic.name for topic in topics if topic.name is not None)
     id_counts = Counter(topic.topic_id for topic in topics if topic.topic_id != ZERO_UUID)
@@ -240,9 +244,25 @@ def plan_delete_topics(
                 name = name if name in access.describable else None
             results.append(DeleteTopicResult(name, entry.topic_id, error.detached()))
             continue
-        records.append(RemoveTopicRecord(topic_id=topic.topic_id))
+        records += [RemoveTopicRecord(topic_id=topic.topic_id), *retain(topic)]
         results.append(DeleteTopicResult(topic.name, topic.topic_id))
     return ControllerResult(records, results)
+
+
+def plan_undelete_topic(
+    image: MetadataImage, retained: RetainedTopic, name: str, policy: TopicControlContext, budget: MetadataBudget
+) -> ControllerResult[None]:
+    """Create a retained topic again with its id, which identifies its records. Raises MetadataError."""
+    topic = NewTopic(name, retained.partition_count, retained.replication_factor)
+    _check_name(image, name, _build_collision_index(image, [topic]))
+    if internal_topic(name, policy) is not None or name in protected_topics(policy.broker_config):
+        raise InvalidTopic(f"The name '{name}' is reserved for the broker.")
+    place = policy.replicas.new_placer(image, policy.cordoned_brokers(image))
+    partitions = _build_partitions(image, topic, policy, place)
+    epoch = retained.leader_epoch + 1  # clients ignore metadata with a lower epoch than they have seen
+    created = TopicImage(name, retained.topic_id, tuple(each._replace(leader_epoch=epoch) for each in partitions))
+    budget.reserve(name, TOPIC_BYTES + measure_configs((TOPIC_RESOURCE, name), retained.configs), created.partitions)
+    return ControllerResult(_build_topic_records(created, retained.configs), None)
 
 
 def _count_requested_partitions(topics: Iterable[NewTopic], policy: TopicControlContext) -> int:

@@ -14,7 +14,14 @@ from typing import Final, TypeVar
 
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.errors import ControllerUnavailable, MetadataLimitReached
-from odradek.broker.metadata.image import BROKER_RESOURCE, ConfigResource, MetadataDelta, MetadataImage, PartitionImage
+from odradek.broker.metadata.image import (
+    BROKER_RESOURCE,
+    RETAINED_TOPIC_RESOURCE,
+    ConfigResource,
+    MetadataDelta,
+    MetadataImage,
+    PartitionImage,
+)
 from odradek.broker.runtime.executors import bind_to_event_loop
 from odradek.broker.runtime.state_budget import STATE_BUDGET_KEY, StateBudget, StateBudgetBusy, StateKind, StateSource
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
@@ -40,9 +47,12 @@ a budget of many gigabytes would not protect the broker from them.
 
 
 def measure_configs(resource: ConfigResource, values: Mapping[str, str]) -> int:
-    """Return the estimated memory of a resource's configs. Broker configs, which set the budget, are exempt."""
+    """Return the estimated memory of a resource's configs.
+
+    Broker configs are exempt, because they set the budget. So are retained topics, so that a deletion frees memory.
+    """
     resource_type, name = resource
-    if not values or resource_type == BROKER_RESOURCE:
+    if not values or resource_type in (BROKER_RESOURCE, RETAINED_TOPIC_RESOURCE):
         return 0
     character_count = sum(len(name) + len(key) + len(value) for key, value in values.items())
     return CONFIG_RESOURCE_BYTES + character_count * CONFIG_CHARACTER_BYTES

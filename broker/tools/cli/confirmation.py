@@ -13,8 +13,8 @@ def should_ask(options: Namespace) -> bool:
     return options.is_short_form and not options.yes and sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def confirm(loss: str, question: str) -> None:
+def confirm(loss: str, question: str, recovery: str = "This cannot be undone.") -> None:
     """Show what will be destroyed, and raise CommandError unless the user agrees."""
-    print(f"This cannot be undone. {loss}\n{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    print(f"{recovery} {loss}\n{question} [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise CommandError("Nothing was changed")

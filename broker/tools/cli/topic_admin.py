@@ -8,18 +8,20 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any, NamedTuple
 
 from odradek.broker.admin import topics as operations
 from odradek.broker.admin.client import BlockingAdminClient, Topic, run_blocking
+from odradek.broker.admin.deleted_topics import format_time, list_deleted_topics
 from odradek.broker.admin.errors import OperationError
 from odradek.broker.admin.offset_reset import OffsetReset
 from odradek.broker.admin.records import apply_record_deletion, plan_record_deletion
 from odradek.broker.admin.topic_configs import apply_config_change, plan_config_change
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
-from odradek.broker.client.errors import ResponseError, UnsupportedApiError, raise_for_error
+from odradek.broker.client.errors import ClientError, ResponseError, UnsupportedApiError, raise_for_error
 from odradek.broker.client.reassignments import OngoingReassignments, list_partition_reassignments
 from odradek.broker.client.requests import (
     DEFAULT_CONFIG_SOURCE,
@@ -136,9 +138,17 @@ def purge(client: ClusterClient, options: Namespace) -> None:
 def delete(client: ClusterClient, options: Namespace) -> None:
     """Delete the topics."""
     admin, names = BlockingAdminClient(client), resolve_topics(client, options)
-    run_blocking(operations.apply_topic_deletion(admin, confirm_deletion(admin, names, options)))
+    plan = confirm_deletion(admin, names, options)
+    run_blocking(operations.apply_topic_deletion(admin, plan))
     if options.json:
         print_json({"deleted": names})
+    elif options.is_short_form and plan.topics:
+        with suppress(ClientError):  # the deletion has succeeded, and Kafka does not know the request
+            expiries_ms = {each.topic_id: each.expiry_ms for each in run_blocking(list_deleted_topics(admin))}
+            for name, topic_id, *_ in plan.topics:
+                until = format_time(expiries_ms[topic_id]) if topic_id in expiries_ms else ""
+                outcome = f". Until {until}, undo it with: odradek topics undelete {name}" if until else " permanently."
+                print(f"Deleted topic {name}{outcome}", file=sys.stderr)
 
 
 def confirm_deletion(admin: BlockingAdminClient, names: Iterable[str], options: Namespace) -> operations.TopicDeletion:
@@ -148,7 +158,9 @@ def confirm_deletion(admin: BlockingAdminClient, names: Iterable[str], options: 
     plan = run_blocking(operations.plan_topic_deletion(admin, topics, counts_records=asks, allows_internal=True))
     if asks:
         listed = ", ".join(topic.name for topic in topics)
-        confirm(plan.describe_loss(), f"Delete {listed} on {admin.cluster.connection().address}?")
+        confirm(
+            plan.describe_loss(), f"Delete {listed} on {admin.cluster.connection().address}?", plan.describe_recovery()
+        )
     return plan
 
 

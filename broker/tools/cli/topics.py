@@ -1,4 +1,4 @@
-"""`odradek topics`: list, create, describe, alter, purge and delete topics, like kafka-topics.sh.
+"""`odradek topics`: list, create, describe, alter, purge, delete and undelete topics, like kafka-topics.sh.
 
 Intentional differences from Kafka: errors are a single line on standard error, topics are sorted by name and configs by
 key, and there is no warning about periods and underscores because the broker rejects colliding names.
@@ -21,7 +21,7 @@ from odradek.broker.tools.cli.options import (
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.topic_filter import filter_topics
 
-ACTIONS = ("list", "describe", "create", "alter", "purge", "delete")
+ACTIONS = ("list", "describe", "create", "alter", "purge", "delete", "undelete")
 PARTITION_FILTERS = {
     "under-replicated-partitions": "under-replicated partitions",
     "unavailable-partitions": "partitions whose leader is unavailable",
@@ -37,7 +37,10 @@ ALLOWED_ACTIONS_BY_OPTION = {
     "if-exists": ("alter", "purge", "delete", "describe"),
     "if-not-exists": ("create",),
     "exclude-internal": ("list", "describe"),
-    "topic-id": ("describe",),
+    "topic-id": ("describe", "delete", "undelete"),
+    "deleted": ("list",),
+    "permanently": ("delete",),
+    "as": ("undelete",),
     "topics-with-overrides": ("describe",),
     **dict.fromkeys(PARTITION_FILTERS, ("describe",)),
 }
@@ -54,16 +57,21 @@ def run(arguments: Sequence[str]) -> int:
     if action == "alter" and (options.replica_assignment or not changes_configs):
         check_required(parser, options, "partitions")
     check_allowed_options(parser, options, action, ALLOWED_ACTIONS_BY_OPTION)
+    if action == "delete" and options.topic_id:
+        check_required(parser, options, "permanently")
     if action == "create":
         check_mutually_exclusive(parser, options, "replica-assignment", "partitions", "replication-factor")
     check_mutually_exclusive(parser, options, "topics-with-overrides", *PARTITION_FILTERS)
     if options.positional_names and action == "list":
         options.topic = ",".join(options.positional_names)
-    if not options.positional_names and (action == "purge" or (action == "alter" and changes_configs)):
-        # Both can delete records. A pattern would also match internal topics.
+    if not options.positional_names and (action in ("purge", "undelete") or (action == "alter" and changes_configs)):
+        # A purge and a config change can delete records. A pattern would also match internal topics.
         options.positional_names = [options.topic]
     with open_client(options) as client:
-        if action == "list":
+        if options.deleted or options.permanently or action == "undelete":
+            function = {"list": "list_deleted", "delete": "delete_permanently"}.get(action, action)
+            getattr(fast_import("odradek.broker.tools.cli.deleted_topics"), function)(client, options)
+        elif action == "list":
             names = filter_topics(client.fetch_metadata(), options.topic, include_internal=not options.exclude_internal)
             print_json({"topics": names}) if options.json else print_lines(names or [""])
         else:
@@ -73,7 +81,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _build_parser() -> CommandParser:
-    parser = CommandParser("topics", "List, create, describe, alter, purge and delete topics.")
+    parser = CommandParser("topics", "List, create, describe, alter, purge, delete and undelete topics.")
     add_connection_options(parser)
     add = parser.add_argument
     add("--list", action="store_true", help="list topics")
@@ -81,13 +89,17 @@ def _build_parser() -> CommandParser:
     add("--create", action="store_true", help="create a topic")
     add("--alter", action="store_true", help="change configs, or increase the number of partitions")
     add("--purge", action="store_true", help="delete the records of topics, after asking for confirmation")
-    add("--delete", action="store_true", help="delete topics")
+    add("--delete", action="store_true", help="delete topics, which can be undeleted for a day by default")
+    add("--undelete", action="store_true", help="bring back deleted topics, with their records and groups' offsets")
+    add("--deleted", action="store_true", help="with --list: list the deleted topics that can be undeleted")
+    add("--permanently", action="store_true", help="with --delete: keep nothing, or erase an already deleted topic")
+    add("--as", metavar="NEW_NAME", help="with --undelete: use this name, for example because the old one is taken")
     add(
         "--topic",
         metavar="TOPIC",
-        help="topic name or regular expression; only a name with --create, --purge and config changes",
+        help="topic name or regular expression; only a name with --create, --purge, --undelete and config changes",
     )
-    add("--topic-id", metavar="ID", help="ID of the topic to describe")
+    add("--topic-id", metavar="ID", help="ID of the topic to describe, to undelete or to delete permanently")
     add("--partitions", type=int, metavar="N", help="number of partitions (default: the broker's num.partitions)")
     add(
         "--replication-factor",

@@ -115,7 +115,8 @@ def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDi
             parsed = parse_partition_dir(entry.name)
             if parsed is not None and parsed.suffix in _INACTIVE_DIR_SUFFIXES:
                 kind = "stray-log" if parsed.suffix == STRAY_DIR_SUFFIX else "leftover"
-                findings.add_info(kind, full_path, f"log is no longer in use ({parsed.suffix})")
+                note = ", but `odradek topics undelete` may need it" if parsed.suffix == DELETE_DIR_SUFFIX else ""
+                findings.add_info(kind, full_path, f"log is no longer in use ({parsed.suffix}){note}")
             elif parsed is not None and parsed.tp is not None:
                 with suppress(OSError):  # reported when the log is checked
                     if parsed.tp not in loader.recovery_points and not holds_log(fs, full_path):

@@ -38,6 +38,7 @@ class FormPath(StrEnum):
 
     NEW_TOPIC = "/new-topic"
     DELETE_TOPIC = "/topics/*/delete"
+    DELETED_TOPICS = "/deleted-topics"
     PRODUCE = "/topics/*/produce"
     SETTINGS = "/topics/*/settings"
     RESET_OFFSETS = "/groups/*/reset-offsets"

@@ -18,6 +18,7 @@ MIN_COUNTED_ROWS = 500
 """Shorter lists are free, so that a small page is available even when response memory is exhausted."""
 _NOTICES = {
     "deleted=group": "The group has been deleted.",
+    "deleted=permanently": "The topic has been deleted permanently.",
     "deleted=records": "The records have been deleted.",
     "deleted=topic": "The topic has been deleted.",
     "deleted=user": "The user has been deleted.",

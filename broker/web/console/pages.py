@@ -17,6 +17,7 @@ from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS, TOPIC_READ, Permission
 from odradek.broker.web.console import ASSET_CONTENT_TYPES, FormPath, PagePath, resources
 from odradek.broker.web.console.actions import acls, users
+from odradek.broker.web.console.actions.deleted_topics import manage_deleted_topics
 from odradek.broker.web.console.actions.groups import delete_group
 from odradek.broker.web.console.actions.offsets import reset_offsets
 from odradek.broker.web.console.actions.produce import produce_record
@@ -95,6 +96,7 @@ class ConsolePages:
             PagePath.USERS: users.show_users,
             FormPath.NEW_TOPIC: create_topic,
             FormPath.DELETE_TOPIC: delete_topic,
+            FormPath.DELETED_TOPICS: manage_deleted_topics,
             FormPath.PRODUCE: partial(produce_record, browser=records),
             FormPath.SETTINGS: edit_settings,
             FormPath.RESET_OFFSETS: reset_offsets,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from odradek.broker.api.forwarding import SCHEMA_REGISTRY_PREFIX, ForwardingError, RequestForwarder
 from odradek.broker.coordinator.errors import GroupIdNotFound
@@ -26,6 +27,7 @@ from odradek.broker.schemas.errors import RegistryError, error_response
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, SchemaProcessor, SchemaProcessUnavailable
+from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.broker.web.registry.api import ListBuffers, RoutedRequest
 from odradek.broker.web.server import MAX_BODY_BYTES, HttpUser
@@ -68,13 +70,15 @@ class RegistryService:
         processor: SchemaProcessor,
         max_list_bytes: int,
         authorizer: StandardAuthorizer | None,
+        audit: AuditLog,
         get_groups: Callable[[], GroupCoordinator | None],
         get_forwarder: Callable[[], RequestForwarder],
     ) -> None:
         self._config = config
         self._controller = controller
         self.store = store
-        self._coordinator = SchemaCoordinator(store, processor, self._check_no_other_registry)
+        self._processor = processor
+        self._audit = audit
         self._lists = ListBuffers(max_list_bytes)
         self._authorizer = authorizer
         self._get_groups = get_groups
@@ -140,7 +144,9 @@ class RegistryService:
                 raise RegistryError(Code.UNKNOWN_LEADER, f"The leader of {SCHEMAS_TOPIC} is changing.")
             return await self._forward(leader, request, principal, host)
         state = RegistryState(self._config.schema_compatibility_level) if leader is None else await self.store.read()
-        body = await self.store.budget.retry_while_busy(lambda: routed.execute(state, self._coordinator, self._lists))
+        audit = partial(self._audit.record_change, principal=principal, host=host)
+        coordinator = SchemaCoordinator(self.store, self._processor, self._check_no_other_registry, audit)
+        body = await self.store.budget.retry_while_busy(lambda: routed.execute(state, coordinator, self._lists))
         return RestResponse(200, body)
 
     async def _find_leader(self, *, should_create: bool) -> int | None:

@@ -57,9 +57,13 @@ LISTENER_KEYS = ("listeners", "advertised.listeners")
 HTTP_LISTENER_KEY = "odradek.http.listener"
 REGISTRY_LISTENER_KEY = "odradek.schema.registry.listener"
 REGISTRY_URL_KEY = "odradek.schema.registry.url"
-EMBEDDED_DEFAULTS = {"group.initial.rebalance.delay.ms": "100", "odradek.log.journal.enable": "false"}
+EMBEDDED_DEFAULTS = {
+    "group.initial.rebalance.delay.ms": "100",
+    "odradek.log.journal.enable": "false",
+    "odradek.deleted.topic.retention.ms": "0",
+}
 """Defaults that differ from those of `odradek serve`: a short delay lets consumers share their first rebalance,
-and test data need not survive a power failure."""
+and test data need not survive a power failure or the deletion of its topic."""
 STORE_URL_KEY = "odradek.object.store.url"
 POSTGRES_URL_KEY = "odradek.cluster.postgres.url"
 RETENTION_INTERVAL_KEY = "log.retention.check.interval.ms"

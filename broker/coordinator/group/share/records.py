@@ -66,8 +66,12 @@ def current_assignment_record(group_id: str, member: ConsumerGroupMember) -> Coo
 
 
 def state_partitions_record(group_id: str, state: StatePartitions, image: MetadataImage) -> CoordinatorRecord:
-    """Build the record that lists a group's share-partitions, omitting deleted topics."""
-    topics = image.topics_by_id
+    """Build the record that lists a group's share-partitions, omitting the topics that can no longer be undeleted."""
+    topics = {
+        topic_id: topic
+        for topic_id in state.topic_ids
+        if (topic := image.topics_by_id.get(topic_id) or image.retained_topics.get(topic_id))
+    }
 
     def to_infos(partitions: Partitions) -> list[stored.TopicPartitionsInfo]:
         return [

@@ -89,8 +89,8 @@ async def delete_topic(page: PageContext) -> PageRenderers | HttpResponse:
     form = await read_form(page) if page.request.method == "POST" else Form()  # a link must not fill in the name
     denial = find_denial(page, TOPIC_DELETE, topic.name)
     try:
-        counts_records = page.request.method != "POST" and not denial
-        plan = await operations.plan_topic_deletion(page.client, [topic], counts_records=counts_records)
+        is_shown = not denial and (page.request.method != "POST" or form.get_text("confirmation") != topic.name)
+        plan = await operations.plan_topic_deletion(page.client, [topic], counts_records=is_shown)
     except FormError as error:
         denial = error.message
 
@@ -100,7 +100,7 @@ async def delete_topic(page: PageContext) -> PageRenderers | HttpResponse:
         check_topic_id(form, topic.topic_id)
         if form.get_text("confirmation") != topic.name:
             raise FormError("The name does not match. Nothing was deleted.", "confirmation")
-        await operations.apply_topic_deletion(page.client, plan)
-        return redirect("topics", deleted="topic")
+        await operations.apply_topic_deletion(page.client, plan._replace(is_permanent=bool(form["permanently"])))
+        return redirect("topics", deleted="permanently" if form["permanently"] else "topic")
 
     return await handle_form(page, form, submit, "delete_topic.html", topic=topic, plan=plan, denial=denial)

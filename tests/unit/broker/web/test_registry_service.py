@@ -12,7 +12,9 @@ from odradek.broker.web.server import HttpUser
 
 
 async def test_unexpected_exception_counts_as_status_500():
-    unused = dict.fromkeys(("config", "controller", "store", "processor", "authorizer", "get_forwarder"), Mock())
+    unused = dict.fromkeys(
+        ("config", "controller", "store", "processor", "authorizer", "audit", "get_forwarder"), Mock()
+    )
     service = RegistryService(get_groups=Mock(side_effect=ZeroDivisionError), max_list_bytes=1000, **unused)
     with pytest.raises(ZeroDivisionError):
         await service.request(RestRequest("GET", "/"), principal="User:a", host="::1")

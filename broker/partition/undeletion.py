@@ -1,0 +1,46 @@
+"""Applies to the log of an undeleted topic what only the metadata has recorded."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.retained_topics import Deletion
+from odradek.broker.partition.errors import PartitionError
+from odradek.broker.partition.partition import Partition, TransactionMarker
+from odradek.storage.errors import StorageError
+
+logger: Final = logging.getLogger(__name__)
+
+
+def find_next_deletion(partition: Partition, offset: int, image: MetadataImage) -> Deletion | None:
+    """Return the first deletion of an undeleted partition after the record at an offset was written, if any."""
+    retained, find_end = image.retained_topics.get(partition.topic_id), partition.log.end_offset_for_epoch
+    return (
+        next((each for each in retained.deletions if offset < find_end(each.leader_epoch)[1]), None)
+        if retained
+        else None
+    )
+
+
+def complete_undeletion(partition: Partition, image: MetadataImage) -> None:
+    """Restore the log start offset, and end the transactions that have ended since the deletion.
+
+    Call it before the partition takes an append, or a producer's next transaction would continue the one from before
+    the deletion. It is idempotent, and does nothing for other topics. Errors are left to the next call.
+    """
+    retained, log = image.retained_topics.get(partition.topic_id), partition.log
+    if retained is None or not partition.is_leader or partition.admission.is_replacing_log or log.is_closed:
+        return
+    if start_offset := retained.log_start_offsets.get(partition.tp.partition):
+        partition.increment_log_start_offset(min(start_offset, log.high_watermark))
+    for producer in log.transactions.list_open() if retained.markers else ():
+        deletion = find_next_deletion(partition, producer.current_txn_first_offset, image)
+        if deletion and (marker := retained.markers.get((deletion.leader_epoch, producer.producer_id))):
+            try:
+                partition.append_marker(TransactionMarker(producer.producer_id, *marker))
+            except (PartitionError, StorageError) as error:
+                logger.debug("cannot end a transaction of an undeleted topic partition=%s reason=%s", log.tp, error)
+            else:
+                partition.acknowledgement.request_sync(log.log_end_offset)

@@ -1,0 +1,120 @@
+"""`odradek topics list --deleted`, `undelete` and `delete --permanently`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from odradek.broker.admin import deleted_topics as operations
+from odradek.broker.admin.client import BlockingAdminClient, run_blocking
+from odradek.broker.admin.deleted_topics import describe_deletion, format_time
+from odradek.broker.admin.errors import OperationError
+from odradek.broker.admin.topics import apply_topic_deletion, plan_topic_deletion
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.tools.cli.confirmation import confirm, should_ask
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines, to_printable
+from odradek.broker.tools.cli.topic_filter import TopicFilter, filter_topics
+from odradek.protocol.messages.describe_deleted_topics import DeletedTopic
+from odradek.protocol.uuids import format_uuid
+
+_COLUMNS = {
+    "topic": "TOPIC",
+    "topicId": "TOPIC-ID",
+    "partitionCount": "PARTITIONS",
+    "sizeBytes": "BYTES",
+    "deletedAt": "DELETED-AT",
+    "deletedBy": "DELETED-BY",
+    "host": "HOST",
+    "recoverableUntil": "RECOVERABLE-UNTIL",
+}
+"""The headers of the table by JSON field."""
+
+
+def _matches(options: Namespace, name: str) -> bool:
+    return name in options.positional_names if options.positional_names else TopicFilter(options.topic).matches(name)
+
+
+def _find_deleted(admin: BlockingAdminClient, options: Namespace) -> list[DeletedTopic]:
+    topics = run_blocking(operations.list_deleted_topics(admin))
+    return [t for t in topics if _matches(options, t.name) and options.topic_id in (None, format_uuid(t.topic_id))]
+
+
+def list_deleted(client: ClusterClient, options: Namespace) -> None:
+    """Print the topics that can be undeleted, the latest first."""
+    rows = [
+        (
+            topic.name,
+            format_uuid(topic.topic_id),
+            topic.partition_count,
+            topic.size_bytes if topic.size_bytes >= 0 else None,
+            format_time(topic.deleted_ms),
+            to_printable(topic.principal),
+            topic.host,
+            format_time(topic.expiry_ms),
+        )
+        for topic in _find_deleted(BlockingAdminClient(client), options)
+    ]
+    if options.json:
+        print_json({"topics": [dict(zip(_COLUMNS, row, strict=True)) for row in rows]})
+    else:
+        print_lines(format_table([Column(header, len(header)) for header in _COLUMNS.values()], rows))
+
+
+def undelete(client: ClusterClient, options: Namespace) -> None:
+    """Undelete the topics. Every name is resolved before the first change."""
+    admin, selected, new_name = BlockingAdminClient(client), [], getattr(options, "as")
+    names, deleted = dict.fromkeys(options.positional_names), _find_deleted(BlockingAdminClient(client), options)
+    if new_name is not None and len(names) > 1:
+        raise CommandError("--as needs exactly one topic")
+    for name in names:
+        if not (matches := [topic for topic in deleted if topic.name == name]):
+            with_id = f" and the id {options.topic_id}" if options.topic_id else ""
+            raise CommandError(
+                f"No deleted topic with the name '{name}'{with_id} can be undeleted. `odradek topics list --deleted`"
+                " shows those that can"
+            )
+        if len(matches) > 1:
+            choices = ", ".join(map(describe_deletion, matches))
+            raise CommandError(f"Several deleted topics have the name '{name}'. Choose with --topic-id: {choices}")
+        selected += matches
+    for topic in selected:
+        name = topic.name if new_name is None else new_name
+        try:
+            run_blocking(operations.undelete_topic(admin, topic, name))
+        except OperationError as error:
+            raise CommandError(f"{error} Use --as NEW_NAME." if error.field else f"{topic.name}: {error}") from error
+        if options.json:
+            print_json({"topic": name, "topicId": format_uuid(topic.topic_id), "undeleted": True})
+        else:
+            print(f"Undeleted topic {topic.name}{f' as {name}' * (name != topic.name)}.")
+
+
+def delete_permanently(client: ClusterClient, options: Namespace) -> None:
+    """Delete existing topics without keeping them, and erase deleted ones."""
+    admin, deleted = BlockingAdminClient(client), _find_deleted(BlockingAdminClient(client), options)
+    names = filter_topics(client.fetch_metadata(), None if options.positional_names else options.topic)
+    found = run_blocking(admin.find_topics({name for name in names if _matches(options, name)}))
+    existing = {name: topic for name, topic in found.items() if options.topic_id in (None, format_uuid(topic.topic_id))}
+    for topic in deleted:
+        if topic.name in existing:
+            raise CommandError(
+                f"An existing and a deleted topic have the name '{topic.name}'. Nothing was changed. Choose with"
+                f" --topic-id: {format_uuid(existing[topic.name].topic_id)} (exists), {describe_deletion(topic)}"
+            )
+    names = sorted({*existing, *(topic.name for topic in deleted)})
+    if not options.if_exists and (missing := set(options.positional_names).difference(names) or not names):
+        name = options.topic if missing is True else min(missing)
+        raise CommandError(f"Topic '{name}' does not exist, and no deleted topic with that name is kept")
+    asks = bool(names) and should_ask(options)
+    plan = run_blocking(
+        plan_topic_deletion(admin, existing.values(), counts_records=asks, allows_internal=True, is_permanent=True)
+    )
+    if asks:
+        losses = [plan.describe_loss()] * bool(existing)
+        losses += [f"It erases the deleted topic {topic.name}, {describe_deletion(topic)}." for topic in deleted]
+        confirm(to_printable(" ".join(losses)), f"Erase {', '.join(names)} on {client.connection().address}?")
+    run_blocking(apply_topic_deletion(admin, plan))
+    for topic in deleted:
+        run_blocking(operations.erase_topic(admin, topic.name, topic.topic_id))
+    if options.json:
+        print_json({"deleted": names})
