@@ -52,7 +52,7 @@ async def undelete_topic(client: AdminClient, topic: DeletedTopic, name: str) ->
     if response.error_code == ErrorCode.TOPIC_ALREADY_EXISTS and await client.find_topics([name]):
         raise OperationError(
             f"Another topic has the name {name}, for example because a client has created it again. Nothing was"
-            " changed. Undelete the topic under a new name.",
+            " changed. Delete that topic first, or choose a new name.",
             "name",
         )
     _check_response(response)

@@ -171,7 +171,7 @@ class TopicDeletion(NamedTuple):
         period = format_short_duration(min(self.periods_ms.values()))
         permanent = ", ".join(topic.name for topic in self.topics if topic.name not in self.periods_ms)
         exception = f" The deletion of {permanent} cannot be undone." if permanent else ""
-        return f"A topic that has records can be undeleted for up to {period}, unless its space is needed.{exception}"
+        return f"You can undo this for up to {period}, unless the topic is empty or its space is needed.{exception}"
 
     def describe_loss(self) -> str:
         """Return a description of the data that the deletion destroys."""

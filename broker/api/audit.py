@@ -32,8 +32,9 @@ from odradek.storage.types import TopicPartition
 MAX_UNCANCELLED_REQUESTS: Final = 64
 """This many requests continue after a disconnect, so that their outcome is known."""
 MAX_COMMITTERS: Final = 10_000
+MAX_IDLE_S: Final = 3_600.0
 REWIND_CHECK_INTERVAL_S: Final = 1.0
-ADMIN_CLIENT_PREFIXES: Final = ("adminclient-", "odradek")
+OWN_CLIENT_IDS: Final = ("odradek", "odradek-console")
 
 OnCreated = Callable[[Iterable[CreateTopicResult], RequestContext], None]
 """Is called with the topics that a request has created as a side effect."""
@@ -88,9 +89,7 @@ class ChangeAuditor:
         try:
             response = await resolve(handler(request, context, **options))
             context.continues_after_disconnect = True
-            is_log_level = request.API_KEY == ApiKey.INCREMENTAL_ALTER_CONFIGS
-            read_new = (lambda name: loggers.get_levels().get(name)) if is_log_level else self._read_log_start
-            exchange = Exchange(request, response, before, self._image(), old_values.get, read_new)
+            exchange = Exchange(request, response, before, self._image(), old_values.get)
             async for change in sliced(DESCRIBERS[request.API_KEY](exchange)):
                 self._record(change, context)
         except asyncio.CancelledError:
@@ -116,12 +115,12 @@ class ChangeAuditor:
         """
         key, now_s = (context.connection_id, hash(request.group_id)), loop_time_s()
         checked_s = self._checked_s.get(key)
-        is_admin = context.client_id.startswith(ADMIN_CLIENT_PREFIXES)
+        is_admin = context.client_id in OWN_CLIENT_IDS or context.client_id.startswith("adminclient-")
         if checked_s is not None and now_s - checked_s < REWIND_CHECK_INTERVAL_S:
             return is_admin
         self._checked_s.pop(key, None)
         self._checked_s[key] = now_s
-        if len(self._checked_s) > MAX_COMMITTERS:
+        while len(self._checked_s) > MAX_COMMITTERS or now_s - next(iter(self._checked_s.values())) > MAX_IDLE_S:
             del self._checked_s[next(iter(self._checked_s))]
         if checked_s is None or is_admin:
             return True

@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
-from odradek.broker.metadata.access import quota_entity
+from odradek.broker.metadata.access import QuotaEntity, quota_entity
 from odradek.broker.metadata.image import TOPIC_RESOURCE, ConfigResource, MetadataImage
-from odradek.broker.metadata.publishers import CONFIG_RESOURCE_TYPES, describe_acl, diff_mappings, redact_config
+from odradek.broker.metadata.publishers import CONFIG_RESOURCE_TYPES, describe_acl, redact_config
+from odradek.broker.runtime import loggers
 from odradek.broker.security.acl import Acl
 from odradek.broker.security.audit import Change
 from odradek.broker.security.scram import get_mechanism_name
@@ -26,7 +27,6 @@ class Exchange(NamedTuple):
         before: The metadata when the request arrived.
         after: The metadata when its response was ready.
         read_old: Given a key, returns the value that `ChangeAuditor` read outside the metadata before the request.
-        read_new: Returns the current value for such a key.
     """
 
     request: Any
@@ -34,7 +34,6 @@ class Exchange(NamedTuple):
     before: MetadataImage
     after: MetadataImage
     read_old: Callable[[Any], Any]
-    read_new: Callable[[Any], Any]
 
 
 Describer = Callable[[Exchange], Iterable[Change]]
@@ -60,7 +59,7 @@ def describe_creation(name: str, image: MetadataImage) -> Iterator[Change]:
         yield Change(
             "topic created", {"topic": name, "id": format_uuid(topic.topic_id), "partitions": len(topic.partitions)}
         )
-        yield from _diff_configs((TOPIC_RESOURCE, name), {}, image.topic_config(name))
+        yield from _list_configs((TOPIC_RESOURCE, name), image.topic_config(name), {}, image.topic_config(name))
 
 
 def _create_topics(exchange: Exchange) -> Iterator[Change]:
@@ -75,13 +74,16 @@ def _delete_topics(exchange: Exchange) -> Iterator[Change]:
         partitions = len(topic.partitions) if topic else None
         yield _change("topic deleted", result, topic=result.name, id=format_uuid(topic_id), partitions=partitions)
         if not result.error_code:
-            yield from _diff_configs((TOPIC_RESOURCE, result.name), exchange.before.topic_config(result.name), {})
+            configs = exchange.before.topic_config(result.name)
+            yield from _list_configs((TOPIC_RESOURCE, result.name), configs, configs, {})
 
 
 def _alter_deleted_topic(exchange: Exchange) -> Iterator[Change]:
     request = exchange.request
     retained = exchange.before.retained_topics.get(request.topic_id)
-    for result in _select([exchange.response] * (request.topic_id not in exchange.before.topics_by_id)):
+    if request.topic_id in exchange.before.topics_by_id:  # a repeated undeletion
+        return
+    for result in _select([exchange.response]):
         event = "deleted topic erased" if request.should_erase else "topic undeleted"
         name, new_name = retained and retained.name, None if request.should_erase else request.name
         yield _change(event, result, topic=name, id=format_uuid(request.topic_id), new=new_name)
@@ -109,7 +111,9 @@ def _flatten(topics: Iterable[Any], name_field: str = "name") -> Iterator[tuple[
 
 
 def _delete_records(exchange: Exchange) -> Iterator[Change]:
-    return _diff_partitions("records deleted", _flatten(exchange.response.topics), exchange.read_old, exchange.read_new)
+    results = list(_flatten(exchange.response.topics))
+    starts = {(name, index): each.low_watermark for name, index, each in results if not each.error_code}
+    return _diff_partitions("records deleted", results, exchange.read_old, starts.get)
 
 
 def _alter_log_dirs(exchange: Exchange) -> Iterator[Change]:
@@ -148,32 +152,33 @@ def _end_transactions(exchange: Exchange) -> Iterator[Change]:
 # --- configs ---
 
 
-def _diff_configs(resource: ConfigResource, old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[Change]:
+def _list_configs(
+    resource: ConfigResource, keys: Iterable[str], old: Mapping[str, str], new: Mapping[str, str]
+) -> Iterator[Change]:
     resource_type, name = resource
-    for key, *values in diff_mappings(old, new):
-        before, after = (value if value is None else redact_config(resource_type, key, value) for value in values)
+    for key in dict.fromkeys(keys):
+        before, after = (redact_config(resource_type, key, each[key]) if key in each else None for each in (old, new))
         fields = {"resource_type": CONFIG_RESOURCE_TYPES[resource_type][0], "resource": name, "key": key}
         yield Change("config changed", {**fields, "old": before, "new": after})
 
 
 def _alter_configs(exchange: Exchange) -> Iterator[Change]:
-    keys = {(r.resource_type, r.resource_name): [c.name for c in r.configs] for r in exchange.request.resources}
+    """Describe the requested keys, and not a difference of the images, which other clients change too."""
+    requests = {(each.resource_type, each.resource_name): each.configs for each in exchange.request.resources}
     for result in _select(exchange.response.responses):
         resource = result.resource_type, result.resource_name
+        keys = [each.name for each in requests.get(resource, ())]
+        old, new = (image.configs.get(resource, {}) for image in (exchange.before, exchange.after))
         if result.resource_type not in CONFIG_RESOURCE_TYPES:
-            for key in keys[resource]:
-                yield _change(
-                    "log level changed", result, logger=key, old=exchange.read_old(key), new=exchange.read_new(key)
-                )
+            levels = loggers.get_levels()
+            for key in keys:
+                yield _change("log level changed", result, logger=key, old=exchange.read_old(key), new=levels.get(key))
         elif result.error_code:
             label = CONFIG_RESOURCE_TYPES[result.resource_type][0]
             yield _change("config changed", result, resource_type=label, resource=result.resource_name)
         else:
-            old, new = (image.configs.get(resource, {}) for image in (exchange.before, exchange.after))
-            is_incremental = exchange.request.API_KEY == ApiKey.INCREMENTAL_ALTER_CONFIGS
-            requested = set(keys.get(resource, ()))  # another client may have changed other keys meanwhile
-            changes = _diff_configs(resource, old, new)
-            yield from (each for each in changes if not is_incremental or each.fields["key"] in requested)
+            replaces_all = exchange.request.API_KEY == ApiKey.ALTER_CONFIGS
+            yield from _list_configs(resource, chain(keys, old if replaces_all else ()), old, new)
 
 
 def _update_features(exchange: Exchange) -> Iterator[Change]:
@@ -226,14 +231,16 @@ def _delete_acls(exchange: Exchange) -> Iterator[Change]:
 
 
 def _alter_quotas(exchange: Exchange) -> Iterator[Change]:
+    def identify(entry: Any) -> QuotaEntity:
+        return quota_entity({each.entity_type: each.entity_name for each in entry.entity})
+
+    operations = {identify(entry): entry.ops for entry in exchange.request.entries}
     for result in _select(exchange.response.entries):
-        entity = quota_entity({each.entity_type: each.entity_name for each in result.entity})
+        entity = identify(result)
         name = ",".join(f"{kind}={'(default)' if name is None else name}" for kind, name in entity)
-        old, new = (image.access.quotas.get(entity, {}) for image in (exchange.before, exchange.after))
-        if result.error_code:
-            yield _change("quota changed", result, entity=name)
-        for key, before, after in diff_mappings(old, new):
-            yield _change("quota changed", result, entity=name, key=key, old=before, new=after)
+        for each in operations.get(entity, ()):
+            old, new = exchange.before.access.quotas.get(entity, {}).get(each.key), None if each.remove else each.value
+            yield _change("quota changed", result, entity=name, key=each.key, old=old, new=new)
 
 
 def _alter_credentials(exchange: Exchange) -> Iterator[Change]:

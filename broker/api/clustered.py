@@ -55,6 +55,7 @@ from odradek.protocol.messages.describe_producers import PartitionResponse
 from odradek.protocol.messages.produce import ProduceRequest
 from odradek.protocol.messages.write_txn_markers import WritableTxnMarker, WriteTxnMarkersRequest
 from odradek.protocol.records.batch import HEADER, MAGIC_V2, header_from_fields
+from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.disk import Disk
 from odradek.storage.errors import OutOfOrderSequence, ProducerStateError, StorageFailure
@@ -226,10 +227,17 @@ class ClusteredPartitionTransactionsApi(PartitionTransactionsApi):
         latest[token] = max(sequence, latest.pop(token, sequence))
         if len(latest) > MAX_MARKER_SENDERS:
             latest.popitem(last=False)
+        # A sender that has missed the recreation of a topic would not record the outcome for the deleted one.
+        topics, named = self._image().topics_by_name, (topic for marker in request.markers for topic in marker.topics)
+        replaced = {
+            t.name for t in named if t.name in topics and t.topic_id not in (ZERO_UUID, topics[t.name].topic_id)
+        }
 
         async def write(marker: WritableTxnMarker, tp: TopicPartition, leader_epoch: int) -> ErrorCode:
             if sequence < latest.get(token, sequence):
                 return ErrorCode.TRANSACTION_COORDINATOR_FENCED
+            if tp.topic in replaced:
+                return ErrorCode.NOT_LEADER_OR_FOLLOWER
             return await self._write_marker(context, marker, tp, leader_epoch, is_manual=False)
 
         return write

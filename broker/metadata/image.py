@@ -7,7 +7,7 @@ Source: the image/* classes of Kafka's metadata module.
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import AccessImage
@@ -149,6 +149,13 @@ class MetadataImage:
     def has_data(self, topic_id: bytes) -> bool:
         """Return whether a topic exists or can be undeleted, so that its records and state must be kept."""
         return topic_id in self.topics_by_id or topic_id in self.retained_topics
+
+    def without_deleted_topics(self) -> "MetadataImage":
+        """Return the image for a copy of the data, which has only the records of existing topics."""
+        kept = {key: topic for key, topic in self.retained_topics.items() if key in self.topics_by_id}
+        dropped = {(RETAINED_TOPIC_RESOURCE, key.hex()) for key in self.retained_topics if key not in kept}
+        configs = {resource: values for resource, values in self.configs.items() if resource not in dropped}
+        return replace(self, retained_topics=kept, configs=configs)
 
     def find_erased_ids(self, delta: "MetadataDelta") -> set[bytes]:
         """Return the topics that `delta`, which leads to this image, has deleted for good."""

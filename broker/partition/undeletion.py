@@ -14,14 +14,16 @@ from odradek.storage.errors import StorageError
 logger: Final = logging.getLogger(__name__)
 
 
-def find_next_deletion(partition: Partition, offset: int, image: MetadataImage) -> Deletion | None:
-    """Return the first deletion of an undeleted partition after the record at an offset was written, if any."""
-    retained, find_end = image.retained_topics.get(partition.topic_id), partition.log.end_offset_for_epoch
-    return (
-        next((each for each in retained.deletions if offset < find_end(each.leader_epoch)[1]), None)
-        if retained
-        else None
-    )
+def find_next_deletion(partition: Partition, producer_id: int, image: MetadataImage) -> Deletion | None:
+    """Return the first deletion of an undeleted partition after a producer's latest record, if there was one.
+
+    A transaction's first record would not do: once it is deleted, the leader epochs no longer show when it was written.
+    """
+    retained, log = image.retained_topics.get(partition.topic_id), partition.log
+    producer = log.producers[producer_id]
+    offset = max(producer.last_offset, producer.current_txn_first_offset)
+    deletions = retained.deletions if retained else ()
+    return next((each for each in deletions if offset < log.end_offset_for_epoch(each.leader_epoch)[1]), None)
 
 
 def complete_undeletion(partition: Partition, image: MetadataImage) -> None:
@@ -36,7 +38,7 @@ def complete_undeletion(partition: Partition, image: MetadataImage) -> None:
     if start_offset := retained.log_start_offsets.get(partition.tp.partition):
         partition.increment_log_start_offset(min(start_offset, log.high_watermark))
     for producer in log.transactions.list_open() if retained.markers else ():
-        deletion = find_next_deletion(partition, producer.current_txn_first_offset, image)
+        deletion = find_next_deletion(partition, producer.producer_id, image)
         if deletion and (marker := retained.markers.get((deletion.leader_epoch, producer.producer_id))):
             try:
                 partition.append_marker(TransactionMarker(producer.producer_id, *marker))

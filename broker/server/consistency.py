@@ -138,7 +138,7 @@ class ConsistencyRepair:
     async def _end_if_hanging(self, transaction: OpenTransaction, history: TransactionHistory) -> None:
         tp, producer_id, epoch, first_offset = transaction
         partition, is_known = self._partitions.get(*tp), history.is_known(transaction)
-        deletion = find_next_deletion(partition, first_offset, self._image)
+        deletion = find_next_deletion(partition, producer_id, self._image)
         if deletion is not None and deletion.name != tp.topic:
             return  # its coordinator knows the topic's former name, and ends it through the metadata
         if is_known and (partition.acknowledgement.has_wal or partition.log.config.flushes_every_append):

@@ -8,7 +8,7 @@ Tags from 10000 are Odradek's own, which Kafka ignores. Brokers in cluster mode 
 from typing import ClassVar
 
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, INT64, STRING, UUID, array
 from odradek.protocol.codec.schema import field, message
 
 
@@ -19,6 +19,7 @@ class WritableTxnMarkerTopic:
     name: str = field(STRING)
     partition_indexes: list[int] = field(array(INT32))
     leader_epochs: list[int] = field(array(INT32), since=2, tag=10_000)
+    topic_id: bytes = field(UUID, since=2, tag=10_001)
 
 
 @message

@@ -110,6 +110,7 @@ def test_zero_segment_delete_delay(broker_factory) -> None:
         "log.segment.delete.delay.ms": "0",
         "log.retention.check.interval.ms": "500",
         "log.initial.task.delay.ms": "100",
+        "odradek.deleted.topic.retention.ms": "0",
     }
     broker: BrokerProcess = broker_factory(properties)
     with RawClient(address(broker)) as client:

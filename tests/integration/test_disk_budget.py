@@ -15,6 +15,7 @@ from tests.support.brokers.cluster import ClusterFactory
 from tests.support.brokers.log_dirs import create_in, log_dirs, move, new_directories, wait_until_only_in
 from tests.support.brokers.process import BrokerFactory, BrokerProcess
 from tests.support.brokers.tiered import tiered_properties
+from tests.support.clients import admin
 from tests.support.clients.admin import BROKER, SET, incremental_alter_configs, set_configs
 from tests.support.clients.offsets import commit
 from tests.support.clients.raw_client import RawClient, eventually
@@ -106,6 +107,8 @@ def test_frees_deleted_files_and_expired_records_first(broker: BrokerProcess, cl
     client.create_topic("busy")
     write(client, "oldest", 4, age_ms=2 * HOUR_MS)
     write(client, "deleted", 10)
+    keep_nothing = [("odradek.deleted.topic.retention.ms", admin.SET, "0")]
+    assert not admin.incremental_alter_configs(client, "", keep_nothing, resource_type=admin.BROKER).error_code
     client.delete_topic("deleted")
     write(client, "expired", 10, age_ms=HOUR_MS)
     assert list(broker.data_directory.glob("*-delete"))

@@ -29,7 +29,7 @@ def predict(directory: Path) -> list[str]:
 def test_the_log_of_a_deleted_topic_is_removed_only_after_a_crash(
     broker_factory: BrokerFactory, tmp_path: Path, is_crash: bool
 ) -> None:
-    broker = broker_factory({"log.segment.delete.delay.ms": "0"})
+    broker = broker_factory({"log.segment.delete.delay.ms": "0", "odradek.deleted.topic.retention.ms": "0"})
     directory = broker.data_directory
     with RawClient(address(broker)) as client:
         client.create_topic("t")

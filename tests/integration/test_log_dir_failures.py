@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.brokers.log_dirs import remove_while_in_use
 from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients import cli
 from tests.support.clients.groups import find_coordinator
 from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values
 from tests.support.clients.transactional_producer import RawProducer
@@ -79,8 +80,10 @@ def test_partitions_in_missing_directory_are_offline_not_recreated(
     jbod_broker.log_path.write_text("")  # discard the expected errors
 
 
-def test_topic_deleted_while_directory_is_offline_becomes_stray(tmp_path: Path, jbod_broker: BrokerProcess) -> None:
+def test_topic_deleted_while_directory_is_offline_can_be_undeleted(tmp_path: Path, jbod_broker: BrokerProcess) -> None:
     second, backup = tmp_path / "second", tmp_path / "away"
+    with jbod_broker.connect() as client:
+        before = end_offsets(client, "t")
     affected_partitions = logs_in(second)
     jbod_broker.stop()
     second.rename(backup)
@@ -95,7 +98,9 @@ def test_topic_deleted_while_directory_is_offline_becomes_stray(tmp_path: Path, 
     jbod_broker.start()
     with RawClient((jbod_broker.host, jbod_broker.port)) as client:
         assert end_offsets(client, "t") == [(0, 0)] * PARTITION_COUNT
-    assert len(list(second.glob("t-*-stray"))) == len(affected_partitions)
+        assert len(list(second.glob("t-*-delete"))) == len(affected_partitions)
+        cli.run("topics", "undelete", "t", "--as", "old", bootstrap=jbod_broker.bootstrap)
+        assert end_offsets(client, "old") == before
     jbod_broker.log_path.write_text("")  # discard the expected errors
 
 

@@ -37,6 +37,7 @@ from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
 PROPERTIES = {
+    "odradek.deleted.topic.retention.ms": "0",
     "log.initial.task.delay.ms": "0",
     "log.retention.check.interval.ms": "200",
     "log.retention.ms": "-1",

@@ -14,6 +14,7 @@ from tests.support.faults.disk import delete_journal, newest_file, partition_dir
 from tests.support.formats import batches
 
 PROPERTIES = {
+    "odradek.deleted.topic.retention.ms": "0",
     "share.coordinator.state.topic.num.partitions": "1",
     "share.coordinator.snapshot.update.records.per.snapshot": "3",
     "share.coordinator.state.topic.prune.interval.ms": "50",

@@ -34,7 +34,7 @@ class Broker:
     """Manages the only partition of TOPIC. Disk 0 holds the metadata log."""
 
     def __init__(self, simulation: Simulation) -> None:
-        simulation.create_single_node({}, dir_count=3)
+        simulation.create_single_node({"odradek.deleted.topic.retention.ms": "0"}, dir_count=3)
         self.simulation, self.prober = simulation, Prober(simulation, "prober")
         [self.node] = simulation.nodes
         self.disks = self.node.disks

@@ -23,6 +23,7 @@ from tests.support.formats.batches import Record
 pytestmark = pytest.mark.external
 
 PROPERTIES = {
+    "odradek.deleted.topic.retention.ms": "0",
     "odradek.cluster.offload.interval.ms": "1000",
     "odradek.cluster.maintenance.interval.ms": "2000",
     "odradek.cluster.object.deletion.delay.ms": "0",

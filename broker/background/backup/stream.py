@@ -247,7 +247,7 @@ class BackupStream:
         yield archive.encode_manifest(manifest, entries)
         del entries
         snapshot = encode_snapshot(
-            image_records(image),
+            image_records(image.without_deleted_topics()),
             metadata_version=image.features[METADATA_VERSION],
             epoch=image.epoch,
             last_timestamp_ms=image.last_timestamp_ms,

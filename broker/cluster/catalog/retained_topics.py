@@ -43,6 +43,7 @@ class ClusterDeletedTopicManager(DeletedTopicManager):
         self._context = context
         self._usage = usage
         self._measurements: dict[bytes, _Measurement] = {}
+        self._has_unmarked_garbage = False
 
     def get_size(self, topic: RetainedTopic) -> int | None:
         """See `DeletedTopicManager`. It is the size at the latest check."""
@@ -74,6 +75,7 @@ class ClusterDeletedTopicManager(DeletedTopicManager):
         super().on_metadata_update(delta, image)
         for topic_id in set(delta.changed_retained_ids) - image.retained_topics.keys():
             self._measurements.pop(topic_id, None)
+            self._has_unmarked_garbage = True
 
     def _list_deleted(self) -> list[RetainedTopic]:
         image = self._controller.image
@@ -91,8 +93,11 @@ class ClusterDeletedTopicManager(DeletedTopicManager):
 
     async def free(self, needed_bytes: int) -> bool:
         """Like `give_up`, for the size limit. The objects count as garbage on return."""
-        await self._update_sizes()
-        sizes = {topic.topic_id: self.get_size(topic) or 0 for topic in self._list_deleted()}
-        if has_erased := await self.give_up(sizes, needed_bytes, f"the database has reached {MAX_BYTES_KEY}"):
+        if not self._has_unmarked_garbage:  # otherwise another member may have freed enough
+            await self._update_sizes()
+            sizes = {topic.topic_id: self.get_size(topic) or 0 for topic in self._list_deleted()}
+            await self.give_up(sizes, needed_bytes, f"the database has reached {MAX_BYTES_KEY}")
+        if has_erased := self._has_unmarked_garbage:
+            self._has_unmarked_garbage = False
             await mark_garbage(self._context)
         return has_erased

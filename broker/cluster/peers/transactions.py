@@ -111,6 +111,8 @@ class MarkerRouter:
             topic = topics_by_marker.setdefault(marker, {}).setdefault(tp.topic, WritableTxnMarkerTopic(name=tp.topic))
             topic.partition_indexes.append(tp.partition)
             topic.leader_epochs.append(leader_epoch)
+            if (known := self._image().topics_by_name.get(tp.topic)) is not None:
+                topic.topic_id = known.topic_id
         markers = [
             WritableTxnMarker(
                 producer_id=marker.producer_id,

@@ -53,6 +53,7 @@ from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, Coordi
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator, partition_for
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, MetadataDelta, MetadataImage
+from odradek.broker.metadata.retained_topics import RetainedTopic
 from odradek.broker.partition.errors import NotLeader, PartitionError
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import NO_SEQUENCE, TransactionalProducer, VerificationResults
@@ -150,6 +151,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         refresh_metadata: Callable[[], Awaitable[None]] = noop,
     ) -> None:
         self._refresh_metadata = refresh_metadata
+        self._retained_topics: Mapping[bytes, RetainedTopic] = {}  # as of the previous image
         # Set before the base class is initialized, because shards depend on them.
         self._shards_move = shards_move
         self._expiry_now_ms = expiry_now_ms or now_ms
@@ -192,7 +194,11 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         super().on_metadata_update(delta, image)
         deleted_ids = {topic.name: topic.topic_id for topic in delta.deleted_topics}
         if erased_ids := image.find_erased_ids(delta):
+            retained = (self._retained_topics[each] for each in sorted(erased_ids) if each in self._retained_topics)
             self.on_topics_deleted({name: each for name, each in deleted_ids.items() if each in erased_ids}, erased_ids)
+            for topic in retained:  # an offset may not have moved yet, or is pending in a transaction
+                self.on_topics_deleted({topic.name: topic.topic_id})
+        self._retained_topics = image.retained_topics
         if any(topic.topic_id in image.retained_topics for topic in (*delta.deleted_topics, *delta.created_topics)):
             for partition in self.led_partitions():
                 self._move_retained_offsets(partition, deleted_ids)

@@ -613,6 +613,8 @@ class GroupCoordinatorShard:
                 continue
             if isinstance(group, ClassicGroup) and group.pending_members:
                 continue
+            if group_id in self.retained_offsets.by_group:
+                continue
             if not remaining_count and group_id not in self._stats.rebalance_log.awaited_group_ids:
                 group_count += 1
                 yield from self._group_metadata_tombstones(group)

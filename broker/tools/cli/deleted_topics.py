@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 
 from odradek.broker.admin import deleted_topics as operations
@@ -63,15 +64,19 @@ def list_deleted(client: ClusterClient, options: Namespace) -> None:
 def undelete(client: ClusterClient, options: Namespace) -> None:
     """Undelete the topics. Every name is resolved before the first change."""
     admin, selected, new_name = BlockingAdminClient(client), [], getattr(options, "as")
-    names, deleted = dict.fromkeys(options.positional_names), _find_deleted(BlockingAdminClient(client), options)
+    deleted = _find_deleted(admin, options)
+    names = dict.fromkeys(options.positional_names or [topic.name for topic in deleted])
+    if not names:
+        raise CommandError(f"No deleted topic with the id {options.topic_id} can be undeleted")
     if new_name is not None and len(names) > 1:
         raise CommandError("--as needs exactly one topic")
     for name in names:
         if not (matches := [topic for topic in deleted if topic.name == name]):
             with_id = f" and the id {options.topic_id}" if options.topic_id else ""
+            exists = f"The topic '{name}' exists. " if name in filter_topics(client.fetch_metadata(), None) else ""
             raise CommandError(
-                f"No deleted topic with the name '{name}'{with_id} can be undeleted. `odradek topics list --deleted`"
-                " shows those that can"
+                f"{exists}No deleted topic with the name '{name}'{with_id} can be undeleted."
+                " `odradek topics list --deleted` shows those that can"
             )
         if len(matches) > 1:
             choices = ", ".join(map(describe_deletion, matches))
@@ -82,7 +87,11 @@ def undelete(client: ClusterClient, options: Namespace) -> None:
         try:
             run_blocking(operations.undelete_topic(admin, topic, name))
         except OperationError as error:
-            raise CommandError(f"{error} Use --as NEW_NAME." if error.field else f"{topic.name}: {error}") from error
+            raise CommandError(
+                f"{error} For a new name, add --as NEW_NAME."
+                if error.field
+                else f"Cannot undelete {topic.name} as {name}: {error}"
+            ) from error
         if options.json:
             print_json({"topic": name, "topicId": format_uuid(topic.topic_id), "undeleted": True})
         else:
@@ -91,7 +100,8 @@ def undelete(client: ClusterClient, options: Namespace) -> None:
 
 def delete_permanently(client: ClusterClient, options: Namespace) -> None:
     """Delete existing topics without keeping them, and erase deleted ones."""
-    admin, deleted = BlockingAdminClient(client), _find_deleted(BlockingAdminClient(client), options)
+    admin = BlockingAdminClient(client)
+    deleted = _find_deleted(admin, options)
     names = filter_topics(client.fetch_metadata(), None if options.positional_names else options.topic)
     found = run_blocking(admin.find_topics({name for name in names if _matches(options, name)}))
     existing = {name: topic for name, topic in found.items() if options.topic_id in (None, format_uuid(topic.topic_id))}
@@ -102,8 +112,11 @@ def delete_permanently(client: ClusterClient, options: Namespace) -> None:
                 f" --topic-id: {format_uuid(existing[topic.name].topic_id)} (exists), {describe_deletion(topic)}"
             )
     names = sorted({*existing, *(topic.name for topic in deleted)})
-    if not options.if_exists and (missing := set(options.positional_names).difference(names) or not names):
-        name = options.topic if missing is True else min(missing)
+    missing = set(options.positional_names).difference(names)
+    if (missing or not names) and not options.if_exists:
+        if options.topic_id:
+            raise CommandError(f"No existing or deleted topic matches the id {options.topic_id}. Nothing was changed")
+        name = min(missing, default=options.topic)
         raise CommandError(f"Topic '{name}' does not exist, and no deleted topic with that name is kept")
     asks = bool(names) and should_ask(options)
     plan = run_blocking(
@@ -112,9 +125,14 @@ def delete_permanently(client: ClusterClient, options: Namespace) -> None:
     if asks:
         losses = [plan.describe_loss()] * bool(existing)
         losses += [f"It erases the deleted topic {topic.name}, {describe_deletion(topic)}." for topic in deleted]
-        confirm(to_printable(" ".join(losses)), f"Erase {', '.join(names)} on {client.connection().address}?")
+        confirm(
+            to_printable(" ".join(losses)), f"Permanently delete {', '.join(names)} on {client.connection().address}?"
+        )
     run_blocking(apply_topic_deletion(admin, plan))
     for topic in deleted:
         run_blocking(operations.erase_topic(admin, topic.name, topic.topic_id))
     if options.json:
         print_json({"deleted": names})
+    else:
+        for name, topic_id in [(t.name, t.topic_id) for each in (existing.values(), deleted) for t in each]:
+            print(f"Deleted topic {name} ({format_uuid(topic_id)}) permanently.", file=sys.stderr)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -34,6 +35,7 @@ from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.topic_filter import resolve_topics
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.describe_deleted_topics import DeletedTopic
 from odradek.protocol.messages.describe_topic_partitions import (
     DescribeTopicPartitionsRequest,
     RequestCursor,
@@ -144,11 +146,20 @@ def delete(client: ClusterClient, options: Namespace) -> None:
         print_json({"deleted": names})
     elif options.is_short_form and plan.topics:
         with suppress(ClientError):  # the deletion has succeeded, and Kafka does not know the request
-            expiries_ms = {each.topic_id: each.expiry_ms for each in run_blocking(list_deleted_topics(admin))}
-            for name, topic_id, *_ in plan.topics:
-                until = format_time(expiries_ms[topic_id]) if topic_id in expiries_ms else ""
-                outcome = f". Until {until}, undo it with: odradek topics undelete {name}" if until else " permanently."
-                print(f"Deleted topic {name}{outcome}", file=sys.stderr)
+            _report_recovery(plan.topics, run_blocking(list_deleted_topics(admin)))
+
+
+def _report_recovery(topics: Iterable[Topic], kept: Sequence[DeletedTopic]) -> None:
+    expiries_ms, name_counts = {each.topic_id: each.expiry_ms for each in kept}, Counter(each.name for each in kept)
+    for name, topic_id, *_ in topics:
+        if topic_id in expiries_ms:
+            option = f" --topic-id {format_uuid(topic_id)}" if name_counts[name] > 1 else ""
+            outcome = (
+                f". Until {format_time(expiries_ms[topic_id])}, undo it with: odradek topics undelete {name}{option}"
+            )
+        else:
+            outcome = " permanently."
+        print(f"Deleted topic {name}{outcome}", file=sys.stderr)
 
 
 def confirm_deletion(admin: BlockingAdminClient, names: Iterable[str], options: Namespace) -> operations.TopicDeletion:

@@ -51,7 +51,7 @@ def run(arguments: Sequence[str]) -> int:
     parser = _build_parser()
     options = parser.parse_args(arguments)
     action = require_one_action(parser, options, *ACTIONS)
-    if action not in ("list", "describe"):
+    if action not in ("list", "describe") and not (options.topic_id and action in ("delete", "undelete")):
         check_required(parser, options, "topic")
     changes_configs = bool(options.config or options.delete_config)
     if action == "alter" and (options.replica_assignment or not changes_configs):
@@ -64,7 +64,11 @@ def run(arguments: Sequence[str]) -> int:
     check_mutually_exclusive(parser, options, "topics-with-overrides", *PARTITION_FILTERS)
     if options.positional_names and action == "list":
         options.topic = ",".join(options.positional_names)
-    if not options.positional_names and (action in ("purge", "undelete") or (action == "alter" and changes_configs)):
+    if (
+        options.topic is not None
+        and not options.positional_names
+        and (action in ("purge", "undelete") or (action == "alter" and changes_configs))
+    ):
         # A purge and a config change can delete records. A pattern would also match internal topics.
         options.positional_names = [options.topic]
     with open_client(options) as client:

@@ -258,6 +258,9 @@ class ClusterExport:
     def _convert_metadata(self, image: MetadataImage) -> MetadataImage:
         """Assign all partitions to the single node, and remove what it cannot honour."""
         node_id, topics, configs = self._config.node_id, {}, {}
+        if deleted_count := len(image.retained_topics.keys() - image.topics_by_id.keys()):
+            self._notify(f"not exported: {deleted_count} deleted topics")
+        image = image.without_deleted_topics()
         for name, topic in image.topics_by_name.items():
             partitions = []
             for index, partition in enumerate(topic.partitions):

@@ -282,6 +282,7 @@ def _encode_metadata(image: MetadataImage, logs: Sequence[SourceLog], extra_reco
                 for index, partition in enumerate(topic.partitions)
             )
             topics[topic.topic_id] = topic._replace(partitions=tuple(partitions))
+    image = image.without_deleted_topics()
     configs = {key: values for key, values in image.configs.items() if key != (TOPIC_RESOURCE, REMOTE_LOG_METADATA)}
     return encode_snapshot(
         chain(image_records(replace(image, topics_by_id=topics, configs=configs, brokers={})), extra_records),

@@ -26,7 +26,7 @@ from odradek.broker.cluster.snapshots.generations import (
 )
 from odradek.broker.cluster.writer import parse_object_key
 from odradek.broker.metadata.features import METADATA_VERSION
-from odradek.broker.metadata.image import NO_LEADER, RETAINED_TOPIC_RESOURCE, MetadataImage
+from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.metadata.schema_ids import SCHEMA_ID_GAP, skip_schema_ids
 from odradek.broker.metadata.snapshot import encode_snapshot, image_records
 from odradek.broker.remote.store import ObjectStore
@@ -240,8 +240,7 @@ class DatabaseRestore:
             topics[topic_id] = topic._replace(partitions=tuple(moved))
         producer_id = max(image.next_producer_id, 0) + gap_count * PRODUCER_ID_GAP
         end_offset = image.end_offset + gap_count * METADATA_OFFSET_GAP
-        deleted = {(RETAINED_TOPIC_RESOURCE, each.hex()) for each in image.retained_topics if each not in topics}
-        image = replace(image, configs={key: values for key, values in image.configs.items() if key not in deleted})
+        image = image.without_deleted_topics()
         records = image_records(replace(image, topics_by_id=topics, brokers={}, next_producer_id=producer_id))
         data = encode_snapshot(
             chain(records, skip_schema_ids(image, gap_count * SCHEMA_ID_GAP)),

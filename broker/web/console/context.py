@@ -20,7 +20,7 @@ _NOTICES = {
     "deleted=group": "The group has been deleted.",
     "deleted=permanently": "The topic has been deleted permanently.",
     "deleted=records": "The records have been deleted.",
-    "deleted=topic": "The topic has been deleted.",
+    "deleted=topic": "The topic has been deleted. You can undelete it under Deleted topics.",
     "deleted=user": "The user has been deleted.",
 }
 """Confirms a deletion on the page that follows it, by that page's query."""

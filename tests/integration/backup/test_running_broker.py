@@ -28,6 +28,7 @@ from tests.support.formats.batches import Record
 from tests.support.runner.prerequisites import skip_or_fail
 
 EAGER_MAINTENANCE = {
+    "odradek.deleted.topic.retention.ms": "0",
     "log.initial.task.delay.ms": "0",
     "log.retention.check.interval.ms": "100",
     "log.cleaner.backoff.ms": "100",

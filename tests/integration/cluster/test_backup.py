@@ -22,6 +22,7 @@ from tests.support.services.postgres import Postgres
 
 URL_KEY = "odradek.cluster.postgres.url"
 PROPERTIES = {
+    "odradek.deleted.topic.retention.ms": "0",
     "log.retention.ms": "-1",
     "offsets.topic.num.partitions": "1",
     "transaction.state.log.num.partitions": "1",

@@ -17,6 +17,7 @@ from confluent_kafka import Producer
 from odradek.protocol.errors import ErrorCode
 from tests.crash import faulty_disk_broker
 from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.clients import cli
 from tests.support.clients.admin import delete_records, set_configs
 from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
 from tests.support.clients.transactional_producer import describe_producers, write_marker
@@ -290,7 +291,7 @@ def test_topic_is_recreated_while_its_partition_is_moving(cluster: Cluster, succ
     with create_on(cluster, topic, 1) as client, pack_outage(cluster):
         client.append(topic, batches.from_values("old"))
         start_move(cluster, topic, 2)
-        client.delete_topic(topic)
+        cli.run("topics", "delete", topic, "--permanently", bootstrap=cluster.bootstrap)
         with create_on(cluster, topic, successor) as leader:
             assert leader.append(topic, batches.from_values("new")) == 0
             assert read_values(leader, topic) == [b"new"]

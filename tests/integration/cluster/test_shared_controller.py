@@ -26,7 +26,7 @@ from odradek.broker.metadata.errors import (
     CorruptMetadata,
     TopicAlreadyExists,
 )
-from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataDelta, MetadataImage
+from odradek.broker.metadata.image import RETAINED_TOPIC_RESOURCE, TOPIC_RESOURCE, MetadataDelta, MetadataImage
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.resolver import ConfigResolver
@@ -263,7 +263,8 @@ async def test_joining_and_lagging_brokers_load_the_snapshot_after_the_log_is_tr
     delta, _ = lagging.updates[-1]
     assert [topic.name for topic in (*delta.deleted_topics, *delta.created_topics)] == ["recreated"] * 2
     assert [entry.topic_partition for entry in delta.created_partitions] == [("grown", 1), ("recreated", 0)]
-    assert (delta.changed_partitions, delta.changed_configs) == ((), {(TOPIC_RESOURCE, "recreated")})
+    retained = RETAINED_TOPIC_RESOURCE, delta.deleted_topics[0].topic_id.hex()
+    assert (delta.changed_partitions, delta.changed_configs) == ((), {(TOPIC_RESOURCE, "recreated"), retained})
     joined = (await nodes.start(3)).controller
     for node in (writer, lagging):
         await node.controller.catch_up()

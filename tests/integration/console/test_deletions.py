@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from urllib.parse import quote
 
 import pytest
@@ -32,6 +33,37 @@ def list_start_offsets(client: RawClient, topic: str) -> list[int]:
 
 def post(page: Page, deployment: Deployment, path: str, **form: str) -> int:
     return page.request.post(path, form=form, headers={"Origin": deployment.url}, max_redirects=0).status
+
+
+def test_a_deleted_topic_is_undeleted_under_a_free_name_or_erased(deployment: Deployment, user_page: Page) -> None:
+    page, topic = user_page, "deletion-undone"
+    for name in (topic, f"{topic}-old"):
+        deployment.allow(name, acl.TOPIC_CREATE, acl.TOPIC_READ, acl.TOPIC_DELETE)
+
+    def delete_and_select(name: str) -> None:
+        page.goto(f"/topics/{name}/delete")
+        expect(page.locator(".banner.warning")).to_contain_text("undo this")
+        submit(page, "Delete topic", confirmation=name)
+        page.get_by_role("link", name="Deleted topics").click()
+        page.get_by_role("link", name=name, exact=True).click()
+
+    with deployment.connect() as client:
+        client.create_topic(topic)
+        client.append(topic, batches.build([batches.Record(b"kept", timestamp=int(time.time() * 1000))]))
+        delete_and_select(topic)
+        client.create_topic(topic)
+        submit(page, "Undelete topic")
+        expect(page.locator(".banner.error")).to_contain_text("Another topic")
+        submit(page, "Undelete topic", name=f"{topic}-old")
+        expect(page).to_have_url(f"/topics/{topic}-old")
+        client.wait_for_topic(f"{topic}-old", 1)
+        assert [record.value for record in batches.parse_records(client.fetch_all(f"{topic}-old"))] == [b"kept"]
+
+    delete_and_select(f"{topic}-old")
+    page.check("#confirmation")
+    submit(page, "Delete permanently")
+    expect(page).to_have_url("/deleted-topics?deleted=permanently")
+    expect(page.get_by_role("link", name=f"{topic}-old")).to_have_count(0)
 
 
 def test_only_the_previewed_records_are_deleted(deployment: Deployment, user_page: Page) -> None:

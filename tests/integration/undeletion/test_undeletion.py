@@ -12,7 +12,7 @@ from tests.support.brokers.secure_broker import SecureBroker
 from tests.support.clients import admin, cli
 from tests.support.clients.offsets import commit, fetch_committed
 from tests.support.clients.raw_client import eventually
-from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
+from tests.support.clients.transactional_producer import RawProducer, fetch_offset, wait_for_markers
 from tests.support.clients.transactions import read_committed
 from tests.support.formats import batches
 
@@ -119,6 +119,35 @@ def test_an_open_transaction_ends_as_in_its_other_partitions(broker_factory, is_
             assert read(client, name) == [(0, "value")] * is_commit
 
 
+def test_the_outcome_of_an_interrupted_transaction_does_not_apply_to_a_later_one(broker, client, unique):
+    client.create_topic(unique)
+    producer = RawProducer(client, unique).init()
+    producer.add_partitions(unique, 0)
+    producer.send(unique, "committed")
+    client.delete_topic(unique)
+    assert not producer.finish(commit=True)
+    undelete(broker, unique)
+    producer.add_partitions(unique, 0)
+    producer.send(unique, "deleted", "aborted")
+    assert not admin.delete_records(client, unique, 3).error_code
+    time.sleep(1.5)  # the broker applies outcomes once a second
+    assert not producer.finish(commit=False)
+    wait_for_markers(client, unique)
+    assert not read(client, unique)
+
+
+def test_a_pending_offset_does_not_outlast_a_permanent_deletion(broker, client, unique):
+    client.create_topic(unique)
+    append(client, unique, "a", "b")
+    commit(client, unique, unique, 1)
+    producer = RawProducer(client, unique).init()
+    producer.add_group(unique)
+    assert producer.commit_offsets(unique, [(unique, 0, 2)]) == [0]
+    assert topics(broker, "delete", unique, "--permanently").code == 0
+    assert not producer.finish(commit=True)
+    eventually(lambda: fetch_offset(client, unique, unique, stable=True) == (-1, 0))
+
+
 def test_a_new_topic_with_the_name_is_never_merged_or_overwritten(broker, client, unique):
     old_id = client.create_topic(unique)
     append(client, unique, "old", "older")
@@ -137,7 +166,7 @@ def test_a_new_topic_with_the_name_is_never_merged_or_overwritten(broker, client
 
     client.delete_topic(unique)
     assert format_uuid(old_id) in topics(broker, "undelete", unique).err
-    undelete(broker, unique, "--topic-id", format_uuid(old_id))
+    assert topics(broker, "undelete", "--topic-id", format_uuid(old_id)).code == 0
     undelete(broker, unique, "--as", f"{unique}-new")
     assert read(client, unique) == [(0, "old"), (1, "older")] and read(client, f"{unique}-new") == [(0, "new")]
     assert [fetch_committed(client, unique, name)[0] for name in (unique, f"{unique}-new")] == [2, 1]
@@ -152,7 +181,7 @@ def test_nothing_remains(broker_factory, means):
             append(client, "t", "secret")
         commit(client, "g", "t", 0)
         result = topics(broker, "delete", "t", *["--permanently"] * (means == "permanently"))
-        assert result.code == 0 and ("permanently" in result.err) == (means == "empty")
+        assert result.code == 0 and ("permanently" in result.err) == (means in ("empty", "permanently"))
         if means == "erasure":
             assert topics(broker, "delete", "t", "--permanently").code == 0
         elif means in ("expiry", "period of 0"):
@@ -215,14 +244,14 @@ def test_the_number_of_deleted_topics_is_bounded(broker_factory):
 def test_a_backup_omits_deleted_topics(broker_factory, tmp_path):
     broker = broker_factory()
     with broker.connect() as client:
-        create_and_delete(client, "t", "the secret value")
+        create_and_delete(client, "the-secret-name", "the secret value")
     cli.run(
         "backup", "create", str(archive := tmp_path / "backup.tar"), "--url", f"http://127.0.0.1:{broker.http_port}"
     )
     copy = broker_factory(start=False)
     cli.run("backup", "restore", str(archive), "--to", str(copy.data_directory))
     copy.start()
-    assert b"the secret value" not in archive.read_bytes() and not list_deleted(copy)
+    assert b"secret" not in archive.read_bytes() and not list_deleted(copy)
 
 
 def test_rights(tmp_path):

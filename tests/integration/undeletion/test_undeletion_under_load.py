@@ -12,7 +12,7 @@ from tests.support.clients.bank import FREQUENT_MAINTENANCE, Bank, check_books
 from tests.support.clients.failover_workload import FailoverWorkload
 from tests.support.runner.sweeps import sized
 
-pytestmark = [pytest.mark.full, pytest.mark.single_node("starts its own brokers"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.single_node("starts its own brokers"), pytest.mark.timeout(600)]
 
 PROPERTIES = {"auto.create.topics.enable": "false", "group.initial.rebalance.delay.ms": "0"}
 LIBRARIES = ("java", "librdkafka")

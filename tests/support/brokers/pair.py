@@ -17,6 +17,7 @@ from tests.support.formats.segment_files import segment_paths
 
 # Retention and cleaning run continuously. Topics that must stay unchanged opt out in their config.
 PROPERTIES = {
+    "odradek.deleted.topic.retention.ms": "0",
     "log.initial.task.delay.ms": "100",
     "log.retention.check.interval.ms": "200",
     "log.cleaner.backoff.ms": "100",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from odradek.broker.admin import topics as operations
+from odradek.broker.admin.deleted_topics import list_deleted_topics
 from odradek.broker.security.acl import (
     CLUSTER_CREATE,
     CLUSTER_RESOURCE_NAME,
@@ -101,6 +102,7 @@ async def delete_topic(page: PageContext) -> PageRenderers | HttpResponse:
         if form.get_text("confirmation") != topic.name:
             raise FormError("The name does not match. Nothing was deleted.", "confirmation")
         await operations.apply_topic_deletion(page.client, plan._replace(is_permanent=bool(form["permanently"])))
-        return redirect("topics", deleted="permanently" if form["permanently"] else "topic")
+        is_kept = any(each.topic_id == topic.topic_id for each in await list_deleted_topics(page.client))
+        return redirect("topics", deleted="topic" if is_kept else "permanently")
 
     return await handle_form(page, form, submit, "delete_topic.html", topic=topic, plan=plan, denial=denial)

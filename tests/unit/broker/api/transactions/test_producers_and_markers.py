@@ -178,18 +178,6 @@ async def test_a_marker_ends_the_transaction(harness: TransactionsHarness, commi
     assert harness.partition.log.transactions.collect_aborted(0, 2) == ([] if commit else [(PRODUCER_ID, 0)])
 
 
-async def test_manual_marker_is_logged_with_client(
-    harness: TransactionsHarness, caplog: pytest.LogCaptureFixture
-) -> None:
-    harness.append()
-    with caplog.at_level("INFO"):
-        await harness.write_markers(marker({"t": [0], "missing": [0]}, commit=False))
-    assert [record.getMessage() for record in caplog.records] == [
-        f"transaction ended manually partition=t-0 producer_id={PRODUCER_ID} producer_epoch=0 result=abort "
-        f"client=127.0.0.1"
-    ]
-
-
 async def test_results_are_grouped_by_producer_and_partition(harness: TransactionsHarness) -> None:
     harness.append(epoch=2)
     codes = await harness.write_markers(
