@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from tests.support.clients.tool_host import CommandResult, ToolHost
+from tests.support.services.java import NATIVE_OPTIONS
 
 # The JVM options of Kafka's scripts, with a heap that is large enough for ten consumers.
 JVM_OPTIONS = ("-Xmx1G", "-server", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-Xshare:auto")
@@ -82,7 +83,7 @@ class PerfTools:
     @property
     def _host(self) -> ToolHost:
         if self._running_host is None:
-            self._running_host = ToolHost(JVM_OPTIONS)
+            self._running_host = ToolHost((*JVM_OPTIONS, *NATIVE_OPTIONS))
         return self._running_host
 
     def close(self) -> None:

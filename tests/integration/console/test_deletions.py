@@ -53,7 +53,7 @@ def test_a_deleted_topic_is_undeleted_under_a_free_name_or_erased(deployment: De
         delete_and_select(topic)
         client.create_topic(topic)
         submit(page, "Undelete topic")
-        expect(page.locator(".banner.error")).to_contain_text("Another topic")
+        expect(page.get_by_role("alert")).to_contain_text("Another topic")
         submit(page, "Undelete topic", name=f"{topic}-old")
         expect(page).to_have_url(f"/topics/{topic}-old")
         client.wait_for_topic(f"{topic}-old", 1)
