@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from odradek.broker.admin.client import AdminClient
-from odradek.broker.admin.errors import OperationError, check_results
+from odradek.broker.admin.errors import OperationError, check_results, describe_error
 from odradek.broker.client.errors import BrokerConnectionError
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_deleted_topic import AlterDeletedTopicRequest, AlterDeletedTopicResponse
@@ -23,6 +23,8 @@ async def list_deleted_topics(client: AdminClient) -> list[DeletedTopic]:
             f"Cannot list the deleted topics: {error.message.removesuffix('.')}. Kafka and earlier releases close"
             " the connection, because their deletions are always permanent."
         ) from error
+    if response.error_code:
+        raise OperationError(f"Cannot list the deleted topics: {describe_error(response.error_code)}")
     return sorted(response.topics, key=lambda topic: -topic.deleted_ms)
 
 

@@ -3,7 +3,7 @@
 from typing import ClassVar
 
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.primitives import INT32, INT64, STRING, UUID, array
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, UUID, array
 from odradek.protocol.codec.schema import field, message
 
 
@@ -58,5 +58,6 @@ class DescribeDeletedTopicsResponse:
     FLEXIBLE_SINCE: ClassVar[int] = 0
 
     throttle_time_ms: int = field(INT32)
+    error_code: int = field(INT16)
     topics: list[DeletedTopic] = field(array(DeletedTopic))
     existing_topics: list[ExistingTopic] = field(array(ExistingTopic))

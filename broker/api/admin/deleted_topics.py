@@ -11,7 +11,9 @@ from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.background.deleted_topics import NOT_RETAINED, DeletedTopicManager
 from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.errors import MetadataError, TopicAlreadyExists, TopicDeletionDisabled, TopicIdNotFound
+from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security import acl
@@ -44,14 +46,20 @@ class DeletedTopicsApi:
         )
         return {route.api_key: route for route in routes}
 
+    async def _read_latest_image(self) -> MetadataImage:
+        """Raise MetadataError rather than use an outdated image, in which a deleted topic would seem to be erased."""
+        return await self._controller.execute(lambda image: ControllerResult([], image))
+
     async def describe(
         self, request: DescribeDeletedTopicsRequest, context: RequestContext
     ) -> DescribeDeletedTopicsResponse:
         """Return the topics that can be undeleted, and what a deletion of some existing topics would keep."""
         from odradek.protocol.messages import describe_deleted_topics as messages
 
-        await self._controller.refresh()
-        image, manager = self._controller.image, self._manager
+        try:
+            image, manager = await self._read_latest_image(), self._manager
+        except (MetadataError, StorageFailure) as error:
+            return messages.DescribeDeletedTopicsResponse(error_code=to_error_code(error, context))
         is_visible = context.get_filter(acl.TOPIC_DESCRIBE) or (lambda name: True)
         response = messages.DescribeDeletedTopicsResponse()
         async for topic in sliced(image.retained_topics.values()):
@@ -79,7 +87,7 @@ class DeletedTopicsApi:
         from odradek.protocol.messages.alter_deleted_topic import AlterDeletedTopicResponse
 
         try:
-            await self._controller.refresh()
+            await self._read_latest_image()
             await (self._erase(request.topic_id, context) if request.should_erase else self._undelete(request, context))
         except (MetadataError, StorageFailure) as error:
             return AlterDeletedTopicResponse(error_code=to_error_code(error, context), error_message=str(error) or None)

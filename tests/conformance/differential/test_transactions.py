@@ -26,6 +26,14 @@ SEGMENT_BYTES = 2500
 CONFIGS = {"cleanup_policy": "compact", "min_cleanable_dirty_ratio": NEVER_CLEAN}
 
 
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    """Not the shared brokers, because a restart of only Odradek would change the epochs that other tests compare."""
+    own = BrokerPair(tmp_path_factory.mktemp("restarted-pair"))
+    yield own
+    own.close()
+
+
 def _seed_both_brokers(pair: BrokerPair, topic: str, **configs: str) -> int:
     """Write transactions to Kafka, copy its segments to Odradek and return the end offset."""
 

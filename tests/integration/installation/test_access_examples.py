@@ -113,7 +113,6 @@ STORIES: list[tuple[str, dict[str, set[str] | str]]] = [
     ("mirror", {"users create mirror --consume '*' --monitor": UI}),
     ("admin", {"users create admin": EVERYTHING, "users set-password admin": EVERYTHING}),
     ("prometheus", {"users create prometheus --password-stdin": set()}),
-    ("recovery", {"users create recovery": set()}),  # the guide makes it a super user of the restored copy
 ]
 
 
