@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain
+from math import inf
 from os.path import dirname
 from typing import Any, Final
 
@@ -17,6 +19,7 @@ from odradek.broker.api.admin.configs import BROKER_LOGGER_RESOURCE
 from odradek.broker.api.audit_changes import DESCRIBERS, Exchange, describe_creation, list_commits
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
+from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.metadata.controller.topics import CreateTopicResult
 from odradek.broker.metadata.image import MIRROR_RESOURCE, MetadataImage
 from odradek.broker.network.route import Handler, RequestContext, Route
@@ -25,6 +28,7 @@ from odradek.broker.runtime import loggers
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.runtime.waiting import resolve
+from odradek.broker.security.acl import GROUP_DELETE, GROUP_READ, Permission
 from odradek.broker.security.audit import AuditLog, Change
 from odradek.protocol.api_keys import ApiKey
 from odradek.storage.types import TopicPartition
@@ -36,6 +40,7 @@ MAX_IDLE_S: Final = 3_600.0
 REWIND_CHECK_INTERVAL_S: Final = 1.0
 OWN_CLIENT_IDS: Final = ("odradek", "odradek-console")
 
+_GroupOffsets = Mapping[str, Mapping[int, CommittedOffset]]
 OnCreated = Callable[[Iterable[CreateTopicResult], RequestContext], None]
 """Is called with the topics that a request has created as a side effect."""
 
@@ -83,7 +88,7 @@ class ChangeAuditor:
     async def _handle(self, handler: Handler, request: Any, context: RequestContext, **options: Any) -> Any:
         if getattr(request, "validate_only", False):
             return await resolve(handler(request, context, **options))
-        before, old_values = self._image(), await self._read_old(request)
+        before, old_values = self._image(), await self._read_old(request, context)
         context.continues_after_disconnect = self._running_count < MAX_UNCANCELLED_REQUESTS
         self._running_count += 1
         try:
@@ -104,43 +109,41 @@ class ChangeAuditor:
         return handler(request, context) if request.sender_token else self._handle(handler, request, context)
 
     def _handle_commit(self, handler: Handler, request: Any, context: RequestContext) -> Any:
-        if request.generation_id_or_member_epoch < 0 and not request.member_id and self._is_reset(request, context):
-            return self._handle(handler, request, context)
-        return handler(request, context)
-
-    def _is_reset(self, request: Any, context: RequestContext) -> bool:
         """Tell a reset from the progress of a consumer that assigns its own partitions. The requests are the same.
 
-        A reset is a connection's first commit for a group, one from an admin client, or one that rewinds.
+        A reset is a commit from an admin client, a connection's first one for a group, or one that rewinds.
         """
+        if request.generation_id_or_member_epoch >= 0 or request.member_id:
+            return handler(request, context)
         key, now_s = (context.connection_id, hash(request.group_id)), loop_time_s()
-        checked_s = self._checked_s.get(key)
-        is_admin = context.client_id in OWN_CLIENT_IDS or context.client_id.startswith("adminclient-")
-        if checked_s is not None and now_s - checked_s < REWIND_CHECK_INTERVAL_S:
-            return is_admin
-        self._checked_s.pop(key, None)
-        self._checked_s[key] = now_s
-        while len(self._checked_s) > MAX_COMMITTERS or now_s - next(iter(self._checked_s.values())) > MAX_IDLE_S:
-            del self._checked_s[next(iter(self._checked_s))]
-        if checked_s is None or is_admin:
-            return True
-        commits = list_commits(request, self._image())
-        return any(offset < (self._read_offset(request.group_id, tp) or 0) for tp, offset in commits)
+        is_reset = context.client_id in OWN_CLIENT_IDS or context.client_id.startswith("adminclient-")
+        if not is_reset and now_s - self._checked_s.get(key, -inf) >= REWIND_CHECK_INTERVAL_S:
+            is_reset = self._checked_s.pop(key, None) is None or self._rewinds(request, context)
+            self._checked_s[key] = now_s
+            while len(self._checked_s) > MAX_COMMITTERS or now_s - next(iter(self._checked_s.values())) > MAX_IDLE_S:
+                del self._checked_s[next(iter(self._checked_s))]
+        return self._handle(handler, request, context) if is_reset else handler(request, context)
+
+    def _rewinds(self, request: Any, context: RequestContext) -> bool:
+        read = partial(_read_offset, self._find_offsets(context, GROUP_READ, request.group_id))
+        return any(offset < (read(tp) or 0) for tp, offset in list_commits(request, self._image()))
 
     # --- state outside the metadata ---
 
-    async def _read_old(self, request: Any) -> Mapping[Any, Any]:
+    async def _read_old(self, request: Any, context: RequestContext) -> Mapping[Any, Any]:
         """Return the values that a request may replace, by the keys that its describer uses."""
         match request.API_KEY:
             case ApiKey.DELETE_RECORDS:
                 return await _read_each(_list_partitions(request.topics), self._read_log_start)
             case ApiKey.OFFSET_DELETE:
-                return await _read_each(_list_partitions(request.topics), partial(self._read_offset, request.group_id))
+                offsets = self._find_offsets(context, GROUP_DELETE, request.group_id)
+                return await _read_each(_list_partitions(request.topics), partial(_read_offset, offsets))
             case ApiKey.OFFSET_COMMIT:
                 partitions = (tp for tp, _ in list_commits(request, self._image()))
-                return await _read_each(partitions, partial(self._read_offset, request.group_id))
+                offsets = self._find_offsets(context, GROUP_READ, request.group_id)
+                return await _read_each(partitions, partial(_read_offset, offsets))
             case ApiKey.DELETE_GROUPS:
-                return await _read_each(request.groups_names, self._read_offsets)
+                return await _read_each(request.groups_names, partial(self._read_offsets, context))
             case ApiKey.ALTER_REPLICA_LOG_DIRS:
                 topics = (topic for each in request.dirs for topic in each.topics)
                 return await _read_each(((t.name, i) for t in topics for i in t.partitions), self._read_log_dir)
@@ -157,18 +160,20 @@ class ChangeAuditor:
     def _read_log_dir(self, tp: tuple[str, int]) -> str | None:
         return None if (partition := self._partitions.find(tp)) is None else dirname(partition.log.path)
 
-    def _find_offsets(self, group_id: str) -> Mapping[str, Mapping[int, Any]]:
-        try:
-            return self._groups.committed_offsets(group_id)
-        except CoordinatorError:
-            return {}
+    def _find_offsets(self, context: RequestContext, permission: Permission, group_id: str) -> _GroupOffsets:
+        """Return nothing if the request will be denied, because such a request must not reach a coordinator."""
+        with suppress(CoordinatorError):
+            if context.is_authorized(permission, group_id, audit=False):
+                return self._groups.committed_offsets(group_id)
+        return {}
 
-    def _read_offset(self, group_id: str, tp: tuple[str, int]) -> int | None:
-        return getattr(self._find_offsets(group_id).get(tp[0], {}).get(tp[1]), "offset", None)
-
-    def _read_offsets(self, group_id: str) -> dict[TopicPartition, int]:
-        topics = self._find_offsets(group_id).items()
+    def _read_offsets(self, context: RequestContext, group_id: str) -> dict[TopicPartition, int]:
+        topics = self._find_offsets(context, GROUP_DELETE, group_id).items()
         return {TopicPartition(name, i): each.offset for name, partitions in topics for i, each in partitions.items()}
+
+
+def _read_offset(offsets: _GroupOffsets, tp: tuple[str, int]) -> int | None:
+    return None if (committed := offsets.get(tp[0], {}).get(tp[1])) is None else committed.offset
 
 
 def _list_partitions(topics: Iterable[Any]) -> Iterable[tuple[str, int]]:

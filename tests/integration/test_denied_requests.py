@@ -213,6 +213,7 @@ def test_denied_topics_add_no_work_to_an_allowed_request(node: Node) -> None:
     """The oldest versions name topics. An unknown id needs a refresh, because it may belong to an allowed one."""
     counted = {name for names in COUNTED_METHODS.values() for name in names}
     with node.connect("owner") as client:
+        client.client_id = "adminclient-1"  # every commit is then audited, and not only the connection's first one
         for route in filter(lambda route: route.permissions, ROUTES.values()):
             for request in node.list_requests(route):
                 reduced = request._replace(values=remove_denied_topics(request.values))
