@@ -40,6 +40,8 @@ class LocalWorkload(FailoverWorkload):
     def __init__(self, brokers, directory):
         self._brokers = brokers
         common = f"bootstrap.servers={brokers.bootstrap}\nmetadata.max.age.ms=1000\n"
+        # librdkafka 2.16 can hang in send_offsets_to_transaction if it bootstraps again after losing its only broker.
+        common += "metadata.recovery.strategy=none\n"
         files = {"env": "", "properties": common, "librdkafka.conf": common, "transactional.conf": common}
         for suffix, text in (files | {"producer.conf": f"{common}enable.idempotence=true\n"}).items():
             (directory / f"app.{suffix}").write_text(text)

@@ -115,7 +115,9 @@ def test_logs_work_with_small_open_segment_limit(fs, clock, rng, tmp_path):
         elif action < 0.9:
             log.flush()
         assert len(cache) <= 3
-        assert len(list_descriptors(include_sockets=False) - before) <= 3
+        if len(opened := list_descriptors(include_sockets=False) - before) > 3:  # other threads open files too
+            own_files = {(each.st_dev, each.st_ino) for each in (path.stat() for path in tmp_path.rglob("*"))}
+            assert len([each for each in opened if each[1:] in own_files]) <= 3
     for log, count in zip(logs, counts, strict=True):
         assert [header.base_offset for header in batch_headers(read_all(log))] == list(range(count))
         log.close()
