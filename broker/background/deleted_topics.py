@@ -74,6 +74,11 @@ class DeletedTopicManager(ABC):
     def has_space(self, topic: TopicImage) -> bool:
         """Return False if an existing topic would not be retained, because its space is needed."""
 
+    def complete_undeletions(self) -> None:
+        """Apply the stored transaction outcomes at startup, before a coordinator can write a later marker."""
+        for topic_id in (image := self._controller.image).retained_topics:
+            self._complete_undeletion(topic_id, image)
+
     def start(self, scheduler: Scheduler) -> None:
         """Start the checks, which are idle while no topic is retained."""
         scheduler.schedule_periodic("deleted topics", CHECK_INTERVAL_MS, self._check)

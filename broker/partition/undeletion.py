@@ -37,6 +37,8 @@ def complete_undeletion(partition: Partition, image: MetadataImage) -> None:
         return
     if start_offset := retained.log_start_offsets.get(partition.tp.partition):
         partition.increment_log_start_offset(min(start_offset, log.high_watermark))
+    if log.disk.queue is not None and not log.disk.queue.is_on_loop:
+        return  # startup cannot append yet, so `DeletedTopicManager.complete_undeletions` ends the transactions
     for producer in log.transactions.list_open() if retained.markers else ():
         deletion = find_next_deletion(partition, producer.producer_id, image)
         if deletion and (marker := retained.markers.get((deletion.leader_epoch, producer.producer_id))):

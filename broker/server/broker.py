@@ -472,6 +472,7 @@ class Broker:
         await self._runtime.tasks.close()
 
     async def _start_coordinators(self) -> None:
+        self._mode.deleted_topics.complete_undeletions()
         self._coordinators = self._mode.create_coordinators()
         self._coordinators.start()
 

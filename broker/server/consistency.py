@@ -139,8 +139,11 @@ class ConsistencyRepair:
         tp, producer_id, epoch, first_offset = transaction
         partition, is_known = self._partitions.get(*tp), history.is_known(transaction)
         deletion = find_next_deletion(partition, producer_id, self._image)
-        if deletion is not None and deletion.name != tp.topic:
-            return  # its coordinator knows the topic's former name, and ends it through the metadata
+        if deletion is not None and (
+            deletion.name != tp.topic  # its coordinator knows only the topic's former name
+            or (deletion.leader_epoch, producer_id) in self._image.retained_topics[partition.topic_id].markers
+        ):
+            return  # it ends through the metadata
         if is_known and (partition.acknowledgement.has_wal or partition.log.config.flushes_every_append):
             return  # no earlier transaction has completed without a durable marker
         producer, marker_ms = partition.log.producer_state.producers[producer_id], None
