@@ -184,7 +184,7 @@ def no_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def embedded_journal(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Give embedded brokers a journal and undeletion, as in production, unless the module tests the fixtures."""
+    """Enable the journal and the retention of deleted topics in embedded brokers, except in the fixtures' own tests."""
     with pytest.MonkeyPatch.context() as patch:
         if hasattr(request.module, "EmbeddedBroker") and not request.path.name.startswith("test_embedded"):
             patch.setitem(EMBEDDED_DEFAULTS, "odradek.log.journal.enable", "true")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import UTC, datetime
 
 from odradek.broker.admin.client import AdminClient
 from odradek.broker.admin.errors import OperationError, check_results, describe_error
@@ -11,7 +10,6 @@ from odradek.broker.client.errors import BrokerConnectionError
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_deleted_topic import AlterDeletedTopicRequest, AlterDeletedTopicResponse
 from odradek.protocol.messages.describe_deleted_topics import DeletedTopic, DescribeDeletedTopicsRequest
-from odradek.protocol.uuids import format_uuid
 
 
 async def list_deleted_topics(client: AdminClient) -> list[DeletedTopic]:
@@ -35,17 +33,6 @@ async def find_recovery_periods(client: AdminClient, names: Iterable[str]) -> di
     except BrokerConnectionError:  # Kafka does not know the request
         return {}
     return {topic.name: topic.period_ms for topic in response.existing_topics if topic.period_ms}
-
-
-def format_time(time_ms: int) -> str:
-    """Format the time of a deletion or an expiry."""
-    return datetime.fromtimestamp(time_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def describe_deletion(topic: DeletedTopic) -> str:
-    """Return what tells a deleted topic from others with its name."""
-    size = f", {topic.size_bytes:,} bytes" if topic.size_bytes >= 0 else ""
-    return f"{format_uuid(topic.topic_id)} (deleted {format_time(topic.deleted_ms)} by {topic.principal}{size})"
 
 
 async def undelete_topic(client: AdminClient, topic: DeletedTopic, name: str) -> None:

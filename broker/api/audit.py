@@ -109,7 +109,7 @@ class ChangeAuditor:
         return handler(request, context) if request.sender_token else self._handle(handler, request, context)
 
     def _handle_commit(self, handler: Handler, request: Any, context: RequestContext) -> Any:
-        """Tell a reset from the progress of a consumer that assigns its own partitions. The requests are the same.
+        """Audit offset resets, but not the commits of manually assigned consumers, which send the same request.
 
         A reset is a commit from an admin client, a connection's first one for a group, or one that rewinds.
         """

@@ -1,4 +1,4 @@
-"""What the metadata keeps about a deleted topic, so that it can be undeleted.
+"""The metadata entry of a deleted topic, from which the topic can be undeleted.
 
 A retained topic is stored as the configs of a resource that is named after its topic id. The entry outlasts an
 undeletion for a while, because the reopened logs need its start offsets and transaction markers.
@@ -28,7 +28,7 @@ class RetainedMarker(NamedTuple):
 
 
 class Deletion(NamedTuple):
-    """What identifies the transactions that one deletion of a topic may have interrupted."""
+    """A topic's name, leader epoch and time at one deletion. They identify the transactions that were open then."""
 
     name: str
     leader_epoch: int

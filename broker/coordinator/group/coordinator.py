@@ -661,9 +661,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         if self.is_internal_topic_missing:
             return OffsetMetadataManager()
         partition = self.partition_for(group_id)
-        has_retained = group_id in self._runtime.get_shard(partition).retained_offsets.by_group
+        current = self._runtime.get_shard(partition)
+        has_retained = group_id in current.retained_offsets.by_group
         if not require_stable and not has_retained:
-            return self._runtime.get_shard(partition).get_offsets(group_id, member_id, member_epoch)
+            return current.get_offsets(group_id, member_id, member_epoch)
         read = partial(
             self._runtime.schedule,
             partition,

@@ -5,13 +5,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 from collections.abc import Sequence
-from datetime import UTC, datetime
 
 from odradek.broker.cluster.snapshots.format import Snapshot, list_snapshots
 from odradek.broker.tools.cli.broker_options import add_broker_options
 from odradek.broker.tools.cli.migration import EXIT_CANNOT_MIGRATE, resolve_cluster_config, translate_errors
 from odradek.broker.tools.cli.options import CommandParser
-from odradek.broker.tools.cli.output import print_json, print_lines
+from odradek.broker.tools.cli.output import format_time, print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar, format_si
 from odradek.config.resolver import ConfigResolver
 
@@ -101,4 +100,4 @@ async def _restore(resolver: ConfigResolver, options: argparse.Namespace) -> int
 
 
 def _format_time(snapshot: Snapshot) -> str:
-    return f"{datetime.fromtimestamp(snapshot.time_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    return format_time(snapshot.time_ms)

@@ -7,13 +7,12 @@ from argparse import Namespace
 
 from odradek.broker.admin import deleted_topics as operations
 from odradek.broker.admin.client import BlockingAdminClient, run_blocking
-from odradek.broker.admin.deleted_topics import describe_deletion, format_time
 from odradek.broker.admin.errors import OperationError
 from odradek.broker.admin.topics import apply_topic_deletion, plan_topic_deletion
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.tools.cli.confirmation import confirm, should_ask
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines, to_printable
+from odradek.broker.tools.cli.output import Column, format_table, format_time, print_json, print_lines, to_printable
 from odradek.broker.tools.cli.topic_filter import TopicFilter, filter_topics
 from odradek.protocol.messages.describe_deleted_topics import DeletedTopic
 from odradek.protocol.uuids import format_uuid
@@ -38,6 +37,12 @@ def _matches(options: Namespace, name: str) -> bool:
 def _find_deleted(admin: BlockingAdminClient, options: Namespace) -> list[DeletedTopic]:
     topics = run_blocking(operations.list_deleted_topics(admin))
     return [t for t in topics if _matches(options, t.name) and options.topic_id in (None, format_uuid(t.topic_id))]
+
+
+def _describe_deletion(topic: DeletedTopic) -> str:
+    """Return the id, deletion time, principal and size, which distinguish deleted topics with the same name."""
+    size = f", {topic.size_bytes:,} bytes" if topic.size_bytes >= 0 else ""
+    return f"{format_uuid(topic.topic_id)} (deleted {format_time(topic.deleted_ms)} by {topic.principal}{size})"
 
 
 def list_deleted(client: ClusterClient, options: Namespace) -> None:
@@ -79,7 +84,7 @@ def undelete(client: ClusterClient, options: Namespace) -> None:
                 " `odradek topics list --deleted` shows those that can"
             )
         if len(matches) > 1:
-            choices = ", ".join(map(describe_deletion, matches))
+            choices = ", ".join(map(_describe_deletion, matches))
             raise CommandError(f"Several deleted topics have the name '{name}'. Choose with --topic-id: {choices}")
         selected += matches
     for topic in selected:
@@ -102,14 +107,14 @@ def delete_permanently(client: ClusterClient, options: Namespace) -> None:
     """Delete existing topics without keeping them, and erase deleted ones."""
     admin = BlockingAdminClient(client)
     deleted = _find_deleted(admin, options)
-    names = filter_topics(client.fetch_metadata(), None if options.positional_names else options.topic)
+    names = filter_topics(client.fetch_metadata(), None)
     found = run_blocking(admin.find_topics({name for name in names if _matches(options, name)}))
     existing = {name: topic for name, topic in found.items() if options.topic_id in (None, format_uuid(topic.topic_id))}
     for topic in deleted:
         if topic.name in existing:
             raise CommandError(
                 f"An existing and a deleted topic have the name '{topic.name}'. Nothing was changed. Choose with"
-                f" --topic-id: {format_uuid(existing[topic.name].topic_id)} (exists), {describe_deletion(topic)}"
+                f" --topic-id: {format_uuid(existing[topic.name].topic_id)} (exists), {_describe_deletion(topic)}"
             )
     names = sorted({*existing, *(topic.name for topic in deleted)})
     missing = set(options.positional_names).difference(names)
@@ -124,7 +129,7 @@ def delete_permanently(client: ClusterClient, options: Namespace) -> None:
     )
     if asks:
         losses = [plan.describe_loss()] * bool(existing)
-        losses += [f"It erases the deleted topic {topic.name}, {describe_deletion(topic)}." for topic in deleted]
+        losses += [f"It erases the deleted topic {topic.name}, {_describe_deletion(topic)}." for topic in deleted]
         confirm(
             to_printable(" ".join(losses)), f"Permanently delete {', '.join(names)} on {client.connection().address}?"
         )

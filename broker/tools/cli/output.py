@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -46,6 +47,11 @@ def format_names(names: Sequence[str], max_count: int) -> str:
     """Join the first `max_count` untrusted names with commas, and count the others."""
     more = f" and {len(names) - max_count:,} more" if len(names) > max_count else ""
     return to_printable(", ".join(names[:max_count])) + more
+
+
+def format_time(time_ms: int) -> str:
+    """Format epoch milliseconds as an ISO 8601 time in UTC."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time_ms // 1000))
 
 
 def format_broker_ids(broker_ids: Iterable[int]) -> str:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from odradek.broker.admin import topics as operations
 from odradek.broker.admin.client import BlockingAdminClient, Topic, run_blocking
-from odradek.broker.admin.deleted_topics import format_time, list_deleted_topics
+from odradek.broker.admin.deleted_topics import list_deleted_topics
 from odradek.broker.admin.errors import OperationError
 from odradek.broker.admin.offset_reset import OffsetReset
 from odradek.broker.admin.records import apply_record_deletion, plan_record_deletion
@@ -31,7 +31,7 @@ from odradek.broker.client.requests import (
 )
 from odradek.broker.tools.cli.confirmation import confirm, should_ask
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.output import print_json, print_lines
+from odradek.broker.tools.cli.output import format_time, print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.topic_filter import resolve_topics
 from odradek.protocol.errors import ErrorCode
